@@ -11,7 +11,8 @@ use ringmq_test_kit::{CliCommand, Cluster, Signal, WAIT_TIMEOUT, until_ok};
 
 use crate::support::{
     VersionedJson as _, dev_command, dev_namesrv, finish_with, parse_json, send_signal,
-    spawn_piped, start_cluster, start_dev, stop_cleanly, temp_dir, wait_for_exit,
+    spawn_piped, start_cluster, start_cluster_with_topic, start_dev, stop_cleanly, temp_dir,
+    wait_for_exit,
 };
 
 #[test]
@@ -63,8 +64,7 @@ fn topics_are_created_altered_and_deleted() {
 
 #[test]
 fn produced_lines_are_consumed() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("topic produce t --tag a --key k -p x=y").stdin("one\ntwo\n").succeeds();
     cluster.cli("topic produce t --tag b").stdin("three").succeeds();
     assert_eq!(
@@ -97,8 +97,7 @@ fn wait_until_stored(cluster: &Cluster, messages: u64) {
 
 #[test]
 fn lines_split_across_reads_are_reassembled() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let produce = cluster.cli("topic produce t");
     let write =
         |child: &Child, bytes: &[u8]| child.stdin.as_ref().unwrap().write_all(bytes).unwrap();
@@ -133,8 +132,7 @@ fn lines_split_across_reads_are_reassembled() {
 
 #[test]
 fn messages_are_found_by_key_and_by_both_ids() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 4").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 4");
     cluster.cli("topic produce t --tag a --key k --key l").stdin("one\ntwo\n").succeeds();
     cluster.cli("topic produce t --key l").stdin("three\n").succeeds();
     let find = |key_and_more| cluster.cli(&format!("message find --topic t --key {key_and_more}"));
@@ -354,8 +352,7 @@ pub(crate) fn dead_letter_all(cluster: &Cluster, group: &str, topic: &str, count
 
 #[test]
 fn dead_letters_are_shown_exported_and_resent() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("group create g --max-attempts 1").succeeds();
     cluster.cli("topic produce t --tag paid --key k").stdin("one\ntwo\nthree\n").succeeds();
     dead_letter_all(&cluster, "g", "t", 3);
@@ -428,8 +425,7 @@ fn dead_letters_are_shown_exported_and_resent() {
 
 #[test]
 fn messages_are_popped_and_counted() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("topic produce t").stdin("one\ntwo\nthree\nfour\nfive\n").succeeds();
     let pop = |more| cluster.cli(&format!("group pop g --topic t {more}"));
     assert_eq!(pop("--ack").succeeds(), "one\n");
@@ -469,8 +465,7 @@ fn messages_are_popped_and_counted() {
 
 #[test]
 fn a_long_polling_pop_receives_only_what_it_prints() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("group create g --max-attempts 1").succeeds();
     let waiting = cluster.cli("group pop g --topic t --ack --count 10 --wait 30s").spawn();
     cluster.cli("group describe g").eventually_prints("t ");
@@ -491,8 +486,7 @@ fn a_long_polling_pop_receives_only_what_it_prints() {
 
 #[test]
 fn a_request_gets_the_reply_of_a_consumer() {
-    let cluster = start_cluster();
-    cluster.cli("topic create prices").succeeds();
+    let cluster = start_cluster_with_topic("prices");
     let responder = cluster.cli("topic consume prices --from first --follow --count 2 --reply");
     let responder = responder.arg("12 EUR").spawn();
     let request = |flags, body| cluster.cli(&format!("{flags} topic request prices")).arg(body);
@@ -509,8 +503,7 @@ fn a_request_gets_the_reply_of_a_consumer() {
 
 #[test]
 fn a_delayed_message_is_recalled_once() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --type delay").succeeds();
+    let cluster = start_cluster_with_topic("t --type delay");
     cluster.cli("topic produce t --delay 1h").stdin("later\n").succeeds();
     let waiting = cluster.cli("timer ls").document();
     let handle = waiting["timers"][0]["handle"].as_str().expect("a handle");

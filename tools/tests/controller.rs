@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
@@ -18,6 +19,12 @@ use crate::support::{parse_json, temp_dir};
 
 fn cli(address: SocketAddr, line: &str) -> CliCommand {
     CliCommand::new(line).namesrv(&address.to_string())
+}
+
+fn controller_config(directory: &Path) -> NamesrvConfig {
+    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+    let data_dir = Some(directory.join("controller"));
+    NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() }
 }
 
 /// Sends a request as a broker of the replica set `broker-a`, and waits for the set's entry in
@@ -82,14 +89,7 @@ fn register_replica_at(
 #[test]
 fn controller_status_is_shown_and_failover_is_requested() {
     let directory = temp_dir();
-    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-    let data_dir = directory.path().join("controller");
-    let config = NamesrvConfig {
-        listen,
-        controller: 1,
-        data_dir: Some(data_dir),
-        ..NamesrvConfig::default()
-    };
+    let config = controller_config(directory.path());
     let server = NameServer::start(config).expect("a name server");
     let address = server.address();
     cli(address, "cluster controller").eventually_succeeds();
@@ -150,14 +150,7 @@ fn controller_status_is_shown_and_failover_is_requested() {
 #[test]
 fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     let directory = temp_dir();
-    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-    let data_dir = directory.path().join("controller");
-    let config = NamesrvConfig {
-        listen,
-        controller: 1,
-        data_dir: Some(data_dir),
-        ..NamesrvConfig::default()
-    };
+    let config = controller_config(directory.path());
     let wait_for_text = |address: SocketAddr, line: &str, expected: &str, before: &dyn Fn()| {
         eventually_ok(expected, || {
             before();
@@ -181,7 +174,7 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     server.stop().expect("it stops");
 
     // The second name server never starts. Its port accepts connections, but never responds.
-    let second = std::net::TcpListener::bind(listen).expect("loopback has a port");
+    let second = std::net::TcpListener::bind(config.listen).expect("loopback has a port");
     let second = second.local_addr().expect("it is bound").to_string();
     let mut config = NamesrvConfig { data_dir: Some(directory.path().join("other")), ..config };
     config.peers.0.extend([(1, address.to_string()), (2, second.clone())]);

@@ -5,7 +5,7 @@ use clap::{Command, CommandFactory as _};
 use ringmq_args::CliArgs;
 use ringmq_test_kit::CliCommand;
 
-use crate::support::{seeded_random, start_cluster};
+use crate::support::{seeded_random, start_cluster_with_topic};
 use ExpectedCliResult::{Hint, Works};
 
 enum ExpectedCliResult {
@@ -137,8 +137,7 @@ const FOREIGN_COMMANDS: &[(&str, ExpectedCliResult)] = &[
 
 #[test]
 fn syntax_of_another_tool_works_or_gets_a_hint() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("topic produce t").stdin("one\ntwo\nthree\n").succeeds();
     let mut mismatches = String::new();
     for (guess, outcome) in FOREIGN_COMMANDS {

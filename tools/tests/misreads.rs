@@ -5,12 +5,11 @@ use ringmq_args::usage_notes;
 use ringmq_test_kit::CommandOutput;
 use serde_json::Value;
 
-use crate::support::{VersionedJson as _, seeded_random, start_cluster};
+use crate::support::{VersionedJson as _, seeded_random, start_cluster, start_cluster_with_topic};
 
 #[test]
 fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("topic produce t --tag a -p r=eu").stdin("first\n").succeeds();
     cluster.cli("topic produce t --tag a,b -p r=us -p eu=us").stdin("comma\n").succeeds();
     for (options, printed, note) in [
@@ -54,8 +53,7 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
 
 #[test]
 fn a_start_that_an_existing_group_ignores_is_reported() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("topic produce t").stdin("one\ntwo\nthree\n").succeeds();
     for command in ["topic consume t --group g -n 1", "group pop p --topic t --ack"] {
         let run = |more: &str| {
@@ -104,8 +102,7 @@ fn a_string_in_single_quotes_never_causes_a_warning() {
 
 #[test]
 fn a_hint_is_about_what_went_wrong() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     cluster.cli("topic create ordered --type fifo --queues 1").succeeds();
     cluster.cli("topic create prices --latest-per-key --queues 1").succeeds();
     for (command, code, expected, unexpected) in [

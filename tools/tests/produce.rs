@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     VersionedJson as _, finish_with, full_disk, seeded_random, send_signal, spawn_piped,
-    start_cluster,
+    start_cluster, start_cluster_with_topic,
 };
 
 const BOM: &str = "\u{feff}";
@@ -38,8 +38,7 @@ fn preserved_fields(messages: Vec<Value>) -> Vec<Value> {
 
 #[test]
 fn the_id_of_what_was_sent_is_printed_and_sizes_are_exact() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let text = cluster.cli("topic produce t --count 1 --size 0").exits_with(0).stderr;
     let summary = cluster.cli("topic produce t --count 3 --size 1").document();
     let stored = cluster.cli("topic consume t").documents();
@@ -52,8 +51,7 @@ fn the_id_of_what_was_sent_is_printed_and_sizes_are_exact() {
 
 #[test]
 fn an_empty_line_deletes_a_key_only_on_request() {
-    let cluster = start_cluster();
-    cluster.cli("topic create prices --latest-per-key --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("prices --latest-per-key --queues 1");
     let send = |options: &str, input: &str| {
         let command = format!("topic produce prices -q {options}");
         cluster.cli(&command).stdin(input).exits_with(0).stderr
@@ -183,8 +181,7 @@ fn exported_dead_letters_are_sent_back() {
 
 #[test]
 fn a_rejected_line_and_all_after_it_are_kept_byte_for_byte() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let long = [&vec![b'x'; 5_000_000][..], b"\nc\n"].concat();
     let cases: [(&[u8], &[u8], &str); 2] =
         [(b"", b"\xff\xfea\0\n\0b\0\n\0", "iconv"), (b"a\n", &long, "split it")];
@@ -223,8 +220,7 @@ fn freeze_broker_after_a_message(cluster: &Cluster) {
 
 #[test]
 fn the_rest_of_a_file_is_kept_after_an_interrupt() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let input = cluster.directory().join("input");
     let lines: String = (0..400_000).map(|number| number.to_string() + "\n").collect();
     fs::write(&input, &lines).unwrap();
@@ -257,8 +253,7 @@ fn a_file_is_kept_after_an_interrupt_while_its_line_ends_are_examined() {
 /// Interrupts the command after it has read a pipe whose last line has no newline. Returns the error,
 /// and what `--failed` has of that line.
 fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let (rest, mut pipe) = std::io::pipe().unwrap();
     let child = spawn_piped(&produce_keeping_failed(&cluster), rest.try_clone().unwrap());
     pipe.write_all(b"first\n").unwrap();
@@ -303,8 +298,7 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
 
 #[test]
 fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let (rest, mut pipe) = std::io::pipe().unwrap();
     let child = spawn_piped(&produce_keeping_failed(&cluster), rest.try_clone().unwrap());
     pipe.write_all(b"first\n").unwrap();
@@ -350,8 +344,7 @@ fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
 
 #[test]
 fn an_interrupted_copy_has_all_rejected_bytes_and_names_a_dropped_line() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let utf_16 = b"\xff\xfea\0\n\0b\0\n\0";
     let long = vec![b'x'; 6_000_000];
     let cases: [(&[u8], &[u8], &str); 3] = [
@@ -374,8 +367,7 @@ fn an_interrupted_copy_has_all_rejected_bytes_and_names_a_dropped_line() {
 
 #[test]
 fn lines_read_from_a_pipe_after_a_malformed_one_are_reported_or_kept() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let command = cluster.cli("topic produce t -K :").stdin("k:a\nb\nk:c\n");
     command.fails_with(1, "not stored: line 2-3, nothing after line 3 was read");
     let command = command.arg("--failed").arg(cluster.directory().join("failed"));
@@ -385,8 +377,7 @@ fn lines_read_from_a_pipe_after_a_malformed_one_are_reported_or_kept() {
 
 #[test]
 fn lines_are_kept_if_stderr_cannot_be_written() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     fs::write(cluster.directory().join("input"), "k:a\nb\nk:c\n").unwrap();
     let command = produce_keeping_failed(&cluster).args(["-K", ":", "--file", "input"]);
     assert_eq!(command.command().stderr(full_disk()).status().unwrap().code(), Some(1));
@@ -395,8 +386,7 @@ fn lines_are_kept_if_stderr_cannot_be_written() {
 
 #[test]
 fn invalid_message_json_is_rejected_with_its_line_number() {
-    let cluster = start_cluster();
-    cluster.cli("topic create t --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("t --queues 1");
     let command = "topic produce t --input json --tag new -p r=us";
     for (line, reason) in [
         (&br#"{"value":"x"}"#[..], "\"value\" is unknown"),

@@ -20,6 +20,13 @@ pub(crate) fn start_cluster() -> Cluster {
     Cluster::builder().broker("broker-a").broker_flags(&["--auto-create-topics=true"]).start()
 }
 
+/// Like [`start_cluster`], with the topic that `topic create` makes of these arguments.
+pub(crate) fn start_cluster_with_topic(arguments: &str) -> Cluster {
+    let cluster = start_cluster();
+    cluster.cli(&format!("topic create {arguments}")).succeeds();
+    cluster
+}
+
 /// `ringmq dev` on free ports, with its data in this directory. `flags` may name a port instead.
 pub(crate) fn dev_command(directory: &Path, flags: &str) -> CliCommand {
     let ports = ["--namesrv-port", "--broker-port", "--http-port"].into_iter();

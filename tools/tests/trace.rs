@@ -2,7 +2,7 @@
 
 use ringmq_test_kit::Cluster;
 
-use crate::support::{VersionedJson as _, start_cluster};
+use crate::support::{VersionedJson as _, start_cluster_with_topic};
 
 /// Waits until `message trace` shows this many events, and returns them. Trace events are visible
 /// once they are durable.
@@ -14,8 +14,7 @@ fn wait_for_events(cluster: &Cluster, id: &str, count: usize) -> Vec<serde_json:
 
 #[test]
 fn a_traced_message_shows_its_send_store_and_delivery() {
-    let cluster = start_cluster();
-    cluster.cli("topic create orders --queues 1").succeeds();
+    let cluster = start_cluster_with_topic("orders --queues 1");
     cluster.cli("topic produce orders").stdin("plain\n").succeeds();
     cluster.cli("topic produce orders --trace").stdin("traced\n").succeeds();
     let printed = cluster

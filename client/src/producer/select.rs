@@ -306,20 +306,7 @@ mod tests {
     use ringmq_schema::placement::{mix_bits, queue_of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
-        BrokerRoute {
-            cluster: "c".to_owned(),
-            broker: name.into(),
-            broker_id: 0,
-            address: "x:1".into(),
-            instance: 1,
-            shards: 1,
-            topic_id: 1,
-            read_queues: 3,
-            write_queues: 3,
-            permission: 6,
-            message_type: 0,
-            latest_per_key: false,
-        }
+        BrokerRoute { read_queues: 3, write_queues: 3, ..BrokerRoute::for_test(name, 1) }
     }
 
     fn target(broker: &str, id: u32) -> SendTarget {

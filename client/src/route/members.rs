@@ -99,23 +99,6 @@ mod tests {
     use crate::route::{BrokerRoute, TopicRoute};
     use std::time::Duration;
 
-    fn broker() -> BrokerRoute {
-        BrokerRoute {
-            cluster: "c".to_owned(),
-            broker: "a".into(),
-            broker_id: 0,
-            address: "a:1".into(),
-            instance: 1,
-            shards: 1,
-            topic_id: 1,
-            read_queues: 1,
-            write_queues: 1,
-            permission: 6,
-            message_type: 0,
-            latest_per_key: false,
-        }
-    }
-
     #[test]
     fn a_name_server_that_left_keeps_no_broker_connected() {
         let timeout = Duration::from_secs(1);
@@ -126,30 +109,22 @@ mod tests {
         let first = Arc::clone(&routes.servers()[0]);
         let second = routes.add_server("second:1".into());
         assert_eq!((first.route_table_index, second.route_table_index), (0, 1));
-        let merge =
-            |server: &NameServerLink, brokers: Vec<BrokerRoute>, offline: Vec<BrokerRoute>| {
-                let route = TopicRoute {
-                    places: Default::default(),
-                    topic: "t".into(),
-                    version: 1,
-                    brokers,
-                    away: offline,
-                    layout: None,
-                    ordering_layout: None,
-                };
-                let report = RouteReport {
-                    name_server_index: server.route_table_index,
-                    route: &route,
-                    is_authoritative: false,
-                };
-                routes.table().merge_report(report, Instant::now());
-                routes.cached_if_online("t").is_some()
+        let merge = |server: &NameServerLink, brokers: Vec<BrokerRoute>, away: Vec<BrokerRoute>| {
+            let route = TopicRoute { version: 1, brokers, away, ..TopicRoute::unknown("t".into()) };
+            let report = RouteReport {
+                name_server_index: server.route_table_index,
+                route: &route,
+                is_authoritative: false,
             };
-        assert!(merge(&first, vec![broker()], vec![]));
-        assert!(merge(&second, vec![], vec![broker()]), "the first is connected to it");
+            routes.table().merge_report(report, Instant::now());
+            routes.cached_if_online("t").is_some()
+        };
+        let broker = BrokerRoute::for_test("a", 1);
+        assert!(merge(&first, vec![broker.clone()], vec![]));
+        assert!(merge(&second, vec![], vec![broker.clone()]), "the first is connected to it");
         routes.remove_server(&first.address);
         assert!(first.is_removed() && !second.is_removed());
-        assert!(!merge(&second, vec![], vec![broker()]));
+        assert!(!merge(&second, vec![], vec![broker]));
         assert_eq!(routes.add_server("third:1".into()).route_table_index, 0);
     }
 }

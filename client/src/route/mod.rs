@@ -257,6 +257,27 @@ pub(crate) fn read_places(field: Option<Vector<'_, u8>>, topic: &str) -> Result<
 }
 
 #[cfg(test)]
+impl BrokerRoute {
+    /// A master with one shard and one queue.
+    pub(crate) fn for_test(name: &str, instance: u64) -> BrokerRoute {
+        BrokerRoute {
+            cluster: "c".to_owned(),
+            broker: name.into(),
+            broker_id: 0,
+            address: format!("{name}:{instance}").into(),
+            instance,
+            shards: 1,
+            topic_id: 1,
+            read_queues: 1,
+            write_queues: 1,
+            permission: 6,
+            message_type: 0,
+            latest_per_key: false,
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

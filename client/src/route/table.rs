@@ -269,23 +269,6 @@ fn name_server_bit(server: usize) -> u64 {
 mod tests {
     use super::*;
 
-    fn broker(name: &str, instance: u64) -> BrokerRoute {
-        BrokerRoute {
-            cluster: "c".to_owned(),
-            broker: name.into(),
-            broker_id: 0,
-            address: format!("{name}:{instance}").into(),
-            instance,
-            shards: 1,
-            topic_id: 1,
-            read_queues: 1,
-            write_queues: 1,
-            permission: 6,
-            message_type: 0,
-            latest_per_key: false,
-        }
-    }
-
     struct RouteTableFixture(MergedRouteTable, Instant);
 
     impl RouteTableFixture {
@@ -297,18 +280,12 @@ mod tests {
             offline: &[(&str, u64)],
             is_authoritative: bool,
         ) -> (Vec<String>, Vec<String>) {
-            let collect = |list: &[(&str, u64)]| list.iter().map(|(n, i)| broker(n, *i)).collect();
-            let brokers = collect(brokers);
-            let offline = collect(offline);
-            let route = TopicRoute {
-                places: Default::default(),
-                topic: "t".into(),
-                version: 1,
-                brokers,
-                away: offline,
-                layout: None,
-                ordering_layout: None,
+            let collect = |list: &[(&str, u64)]| {
+                list.iter().map(|(n, i)| BrokerRoute::for_test(n, *i)).collect()
             };
+            let brokers = collect(brokers);
+            let away = collect(offline);
+            let route = TopicRoute { version: 1, brokers, away, ..TopicRoute::unknown("t".into()) };
             self.0.merge_report(
                 RouteReport { name_server_index: server, route: &route, is_authoritative },
                 self.1,
@@ -381,7 +358,8 @@ mod tests {
         let mut merge = |topic: &str, instance| {
             let before = table.last_change_number();
             let unknown = TopicRoute::unknown(topic.into());
-            let route = &TopicRoute { brokers: vec![broker("a", instance)], ..unknown };
+            let route =
+                &TopicRoute { brokers: vec![BrokerRoute::for_test("a", instance)], ..unknown };
             table.merge_report(
                 RouteReport { name_server_index: 0, route, is_authoritative: true },
                 Instant::now(),
@@ -402,7 +380,7 @@ mod tests {
         let layout = TopicLayout::new(vec![("a".into(), 1), ("b".into(), 1)]).ok();
         let mut table = MergedRouteTable::default();
         let mut merge = |server, topic_id, layout: &Option<TopicLayout>| {
-            let brokers = vec![BrokerRoute { topic_id, ..broker("a", 1) }];
+            let brokers = vec![BrokerRoute { topic_id, ..BrokerRoute::for_test("a", 1) }];
             let layout = layout.clone();
             let unknown = TopicRoute::unknown("t".into());
             let route = &TopicRoute { brokers, layout, ..unknown };

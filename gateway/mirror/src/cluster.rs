@@ -262,8 +262,6 @@ async fn fetch_metadata(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     #[test]

@@ -48,8 +48,6 @@ fn quote_keys(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
     use serde_json::json;
 

@@ -294,8 +294,6 @@ impl PendingMessages {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
     use crate::records::tests::source_message;
 

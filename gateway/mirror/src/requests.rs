@@ -421,8 +421,6 @@ fn offset_field(response: &RemotingFrame, name: &str) -> anyhow::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     #[test]

@@ -6,7 +6,7 @@ use std::io::Read as _;
 use ringmq_test_kit::Cluster;
 use serde_json::Value;
 
-use crate::support::{VersionedJson as _, parse_json, start_cluster};
+use crate::support::{VersionedJson as _, parse_json, start_cluster, start_cluster_with_topic};
 
 /// A message body that must not appear in any report.
 const BODY: &str = "the body of a message";
@@ -24,8 +24,7 @@ fn cluster_findings(cluster: &Cluster) -> Vec<String> {
 
 #[test]
 fn an_operator_sees_load_and_settings_and_reports_without_messages() {
-    let cluster = start_cluster();
-    cluster.cli("topic create orders --queues 2").succeeds();
+    let cluster = start_cluster_with_topic("orders --queues 2");
     cluster.cli("topic produce orders").stdin(format!("{BODY}\n").repeat(10)).succeeds();
     cluster.cli("topic consume orders --group billing --from first").succeeds();
     assert_eq!(cluster_findings(&cluster), [""; 0]);

@@ -1,5 +1,4 @@
 //! Tests the decoding of valid and corrupt RocketMQ records.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::*;
 use bytes::{BufMut, BytesMut};

@@ -26,8 +26,6 @@ pub(crate) fn extract_sole_map<'a>(body: &'a str, name: &str) -> Option<&'a str>
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     #[test]

@@ -1,5 +1,4 @@
 //! Tests with frames captured from real clients, and with malformed ones.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::compressed::decompress;
 use super::fields::HeaderFields;

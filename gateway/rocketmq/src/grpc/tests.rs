@@ -1,5 +1,4 @@
 //! Tests with valid and malformed gRPC messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::error::GrpcError;
 use super::message::{from_proto, resource_name, to_duration, to_system_time};

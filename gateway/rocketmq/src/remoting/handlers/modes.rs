@@ -102,8 +102,6 @@ fn even_share<Q>(queues: &[Q], member: usize, members: usize) -> &[Q] {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     #[test]

@@ -133,8 +133,6 @@ pub(super) async fn describe_all(call: &RemotingCall) -> HandlerResult {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     fn read(rest: &str) -> SubscriptionGroupConfig {

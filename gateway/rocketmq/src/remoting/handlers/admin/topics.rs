@@ -272,8 +272,6 @@ pub(super) fn data_version(counter: u64) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     #[test]
