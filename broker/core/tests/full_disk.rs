@@ -186,3 +186,23 @@ fn a_full_disk_rejects_writes_at_once_and_serves_reads() {
     let again = shard.create_topic("again", 1);
     ms_until_send_accepted(&mut shard, again, RECLAIM_MS);
 }
+
+/// Until the creation of a segment fails, a shard does not know that its disk is full.
+#[test]
+fn a_segment_is_not_sealed_early_before_the_next_one_exists() {
+    let mut shard = TestShard::empty(config());
+    let long = shard.create_expiring_topic("long", 1, 3600 * SECOND);
+    let short = shard.create_expiring_topic("short", 1, 5 * SECOND);
+    assert_eq!(send(&mut shard, long, 100), Status::Ok);
+    shard.hold_segments = true;
+    while shard.core.metrics().appended < 5 * MIB / 4 {
+        assert_eq!(send(&mut shard, short, 8000), Status::Ok);
+    }
+    // An active segment is sealed a minute after its messages have expired.
+    pass_time(&mut shard, 70 * SECOND);
+    shard.disk_full = true;
+    shard.finish_segments();
+    shard.delete_topic("long");
+    pass_time(&mut shard, RECLAIM_MS);
+    assert_eq!(shard.core.metrics().segments_retired, 1, "{}", debug_state(&shard));
+}

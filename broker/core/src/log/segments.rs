@@ -192,7 +192,8 @@ impl Log {
     }
 
     /// Continues in the next segment, even if this one has space. The first unit there references
-    /// the newest snapshot.
+    /// the newest snapshot. If the next segment is not ready, that unit goes into this one: the disk
+    /// may be full, and then nothing could be written any more, not even to free space.
     pub(crate) fn roll_segment(&mut self, now: Now, out: &mut Outbox) {
         if self.failed.is_some() {
             return;
@@ -201,7 +202,7 @@ impl Log {
         self.submit(now, out);
         self.ensure_segment_space(BLOCK_BYTES, now, out);
         let Some(segment) = self.segment_of(self.progress.next().0) else { return };
-        if segment.base < self.progress.next().0 {
+        if segment.base < self.progress.next().0 && self.has_next_segment() {
             self.seal_segment(now, out);
             self.progress.advance_next(LogPosition(segment.end()));
         }
