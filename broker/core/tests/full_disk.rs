@@ -3,6 +3,7 @@
 
 use crate::harness::{TestShard, body_numbers, build_batch, fetch_from};
 use crate::pop::PopSpec;
+use crate::timers::send_delayed;
 use ringmq_core::ShardConfig;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::FetchAnswer;
@@ -205,4 +206,19 @@ fn a_segment_is_not_sealed_early_before_the_next_one_exists() {
     shard.delete_topic("long");
     pass_time(&mut shard, RECLAIM_MS);
     assert_eq!(shard.core.metrics().segments_retired, 1, "{}", debug_state(&shard));
+}
+
+#[test]
+fn a_copy_that_is_longer_than_the_reserve_does_not_stall_the_log() {
+    let mut shard = TestShard::empty(ShardConfig { hole_bytes_min: 0, ..config() });
+    // Four segments, their indexes, and a reserve of half a segment.
+    shard.disk_capacity_bytes = 19 * MIB / 4;
+    let delayed = shard.create_topic("delayed", 1);
+    let short = shard.create_expiring_topic("short", 1, 5 * SECOND);
+    let due_ms = shard.now.wall_ms + 3_600_000;
+    send_delayed(&mut shard, delayed, &[(0, due_ms)], 700_000);
+    fill_disk(&mut shard, short);
+    pass_time(&mut shard, 5 * SECOND + RECLAIM_MS);
+    shard.delete_topic("delayed");
+    ms_until_send_accepted(&mut shard, short, RECLAIM_MS);
 }

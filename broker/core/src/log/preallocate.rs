@@ -174,6 +174,17 @@ impl Log {
         (!fits || ready.next().is_none()).then_some(reason)
     }
 
+    /// Whether a record may be appended again, so that its segment can be deleted. On a full disk,
+    /// copies leave space for the deletions, snapshots and holes that free it.
+    pub(crate) fn has_space_for_copy(&self, bytes: usize) -> bool {
+        let Some(left) = self.bytes_left_on_full_disk() else { return true };
+        // A record does not span segments.
+        let last = self.segments.iter().rfind(|s| s.is_created).map_or(0, |s| s.bytes);
+        // Between the two limits of `reserve_exhausted_reason`.
+        let kept = self.low_disk_segment_bytes() * 3 / 8;
+        self.no_space_reason(bytes).is_none() || left.min(last) >= bytes as u64 + kept
+    }
+
     /// Bytes that can be written even if the disk frees no space; `None`: segments can be created
     /// as usual.
     pub(crate) fn bytes_left_on_full_disk(&self) -> Option<u64> {

@@ -15,7 +15,6 @@
 use crate::context::ShardContext;
 use crate::context::append::offset_assigner;
 use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Outbox};
-use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::QueueId;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::state::compacted::LatestRecordOfKey;
@@ -90,17 +89,16 @@ impl Compactor {
             return false;
         }
         let index = &cx.state.compacted;
-        if index.in_range(topic, range.clone()).next().is_none() {
+        let Some((_, next)) = index.in_range(topic, range.clone()).next() else {
             let is_clear = index.is_range_superseded(topic, range, cx.log.watermark());
             self.task.take_if(|_| is_clear);
             return is_clear;
-        }
+        };
         if cx.now.mono_us < self.due_us {
             return false;
         }
-        let has_capacity =
-            cx.log.reserve_exhausted_reason(DiskFullWritePriority::FreesSpace).is_none()
-                && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
+        let has_capacity = cx.log.has_space_for_copy(next.bytes as usize)
+            && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
         if !has_capacity {
             self.due_us = cx.now.mono_us + RETRY_BACKOFF_US;
             return false;
@@ -108,6 +106,7 @@ impl Compactor {
         self.due_us = cx.now.mono_us + STEP_INTERVAL_US;
         for _ in 0..STEP_MESSAGES_MAX {
             let next = cx.state.compacted.in_range(topic, range.clone()).next();
+            let next = next.filter(|(_, newest)| cx.log.has_space_for_copy(newest.bytes as usize));
             let Some((at, slice)) =
                 next.and_then(|(at, newest)| Some((at, cx.log.tail.slice(at, newest.bytes)?)))
             else {
@@ -168,6 +167,9 @@ impl Compactor {
             cx.state.compacted.in_range(topic, range.clone()).collect();
         let mut corrupt = Vec::new();
         for (position, newest) in found {
+            if !cx.log.has_space_for_copy(newest.bytes as usize) {
+                break;
+            }
             let at = (position - range.start) as usize;
             let record = block.bytes().get(at..at + newest.bytes as usize);
             if record.is_some_and(|record| !verify_and_reappend(cx, topic, position, record, out)) {

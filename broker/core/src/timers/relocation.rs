@@ -15,7 +15,6 @@
 use crate::context::ShardContext;
 use crate::interface::Outbox;
 use crate::log::Segment;
-use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
 use crate::timers::batch::TimerReadBatch;
@@ -147,11 +146,7 @@ impl TimerScheduler {
                 RecordAvailability::Ready(record) => Some(record),
                 RecordAvailability::Lost => None,
             };
-            let header = record.as_ref().and_then(|record| {
-                RecordHeader::ref_from_prefix(record.as_slice()).ok().map(|(header, _)| header)
-            });
-            orphaned +=
-                usize::from(header.is_none_or(|it| !cx.state.registry.should_deliver_timer(it)));
+            orphaned += usize::from(record.is_none_or(|it| !should_deliver(cx, it.as_slice())));
         }
         Some(orphaned * RECORDS_PER_TIMER_MIN >= batch.len() * (RECORDS_PER_TIMER_MIN - 1))
     }
@@ -195,9 +190,7 @@ impl TimerScheduler {
         if !self.finish_sampling(cx) {
             return false;
         }
-        let has_capacity =
-            cx.log.reserve_exhausted_reason(DiskFullWritePriority::FreesSpace).is_none()
-                && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
+        let has_capacity = cx.log.backlog_bytes() <= cx.config.backlog_bytes;
         while has_capacity
             && let Some((key, staged)) =
                 self.relocation.as_ref().and_then(|relocation| relocation.batch.first())
@@ -213,10 +206,14 @@ impl TimerScheduler {
             };
             cx.metrics.timers_lost += u64::from(record.is_none());
             let is_recalled = cx.state.timer_marks.is_recalled(key);
+            let record = record.filter(|it| !is_recalled && should_deliver(cx, it.as_slice()));
+            if record.as_ref().is_some_and(|it| !cx.log.has_space_for_copy(it.as_slice().len())) {
+                break;
+            }
             // A timer is marked finished even if it is not copied, and must be marked before its
             // copy is registered.
             cx.state.timer_marks.mark_relocated(Some(segment.base), key);
-            if let Some(record) = record.filter(|_| !is_recalled) {
+            if let Some(record) = record {
                 self.append_relocated_timer(cx, segment.base, key, record.as_slice(), out);
             }
             if let Some(relocation) = &mut self.relocation {
@@ -286,12 +283,6 @@ impl TimerScheduler {
         out: &mut Outbox,
     ) {
         let now = cx.now;
-        let Ok((header, _)) = RecordHeader::ref_from_prefix(record) else { return };
-
-        let bytes = header.prefix.length.get();
-        if !cx.state.registry.should_deliver_timer(header) {
-            return;
-        }
         let keeps_order = cx.is_finalized() || key.is_copy();
         let (position, end) = cx.log.append(record, true, None, now, out, |header, _, _| {
             patch_timer_header(header, key.position + 1, now);
@@ -304,8 +295,13 @@ impl TimerScheduler {
         self.relocated_end = end;
         cx.metrics.timers_moved += 1;
         let first_position = if keeps_order { key.first_position } else { position };
-        self.schedule_timer(cx, TimerKey { first_position, position, ..key }, bytes);
+        self.schedule_timer(cx, TimerKey { first_position, position, ..key }, record.len() as u32);
     }
+}
+
+fn should_deliver(cx: &ShardContext, record: &[u8]) -> bool {
+    RecordHeader::ref_from_prefix(record)
+        .is_ok_and(|(header, _)| cx.state.registry.should_deliver_timer(header))
 }
 
 fn stragglers_in(

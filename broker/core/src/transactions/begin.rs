@@ -120,6 +120,10 @@ fn check_new_transaction(cx: &ShardContext, batch: &[u8]) -> RequestResult {
 /// Re-appends a half message before its segment is deleted. The copy records the original position.
 pub(super) fn relocate_half(cx: &mut ShardContext, id: u64, record: &[u8], out: &mut Outbox) {
     let Some(half) = cx.state.transactions.half_message(id) else { return };
+    if !cx.log.has_space_for_copy(record.len()) {
+        // Retention requests it again.
+        return;
+    }
     let base = cx.log.segment_of(half.position).map(|segment| segment.base);
     let patch = |header: &mut RecordHeader, _, _| header.offset = (id + 1).into();
     let (position, end) = cx.log.append(record, true, None, cx.now, out, patch);
