@@ -4,7 +4,7 @@
 use crate::harness::{TestShard, body_numbers, build_batch, fetch_from};
 use crate::pop::PopSpec;
 use crate::timers::send_delayed;
-use ringmq_core::ShardConfig;
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
@@ -221,4 +221,27 @@ fn a_copy_that_is_longer_than_the_reserve_does_not_stall_the_log() {
     pass_time(&mut shard, 5 * SECOND + RECLAIM_MS);
     shard.delete_topic("delayed");
     ms_until_send_accepted(&mut shard, short, RECLAIM_MS);
+}
+
+/// Nothing is delivered on a full disk, so delivery cannot free their segments.
+#[test]
+fn due_messages_do_not_keep_a_disk_full() {
+    for restart in [false, true] {
+        let (mut shard, delayed) = TestShard::with_topic(config(), "delayed", 1);
+        let short = shard.create_expiring_topic("short", 1, 5 * SECOND);
+        let due_ms = shard.now.wall_ms + 1_000;
+        for number in 0..20 {
+            send_delayed(&mut shard, delayed, &[(number, due_ms)], 100);
+            (0..20).for_each(|_| assert_eq!(send(&mut shard, short, 8000), Status::Ok));
+        }
+        shard.handle(Input::DiskHasSpace(false));
+        pass_time(&mut shard, 5 * SECOND + RECLAIM_MS);
+        assert!(shard.core.metrics().segments_retired >= 3, "{}", debug_state(&shard));
+        if restart {
+            shard = shard.reopen();
+        }
+        shard.handle(Input::DiskHasSpace(true));
+        pass_time(&mut shard, SECOND);
+        assert_eq!(shard.read_queue(delayed, 0, 0), (0..20).collect::<Vec<u64>>());
+    }
 }

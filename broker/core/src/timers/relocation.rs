@@ -9,6 +9,8 @@
 //!   are due, so that one key records the progress;
 //! - a segment is emptied only if that frees more than it costs, or if it is the first one and old.
 //!   So a log of nothing but timers is not rewritten continuously;
+//! - timers that are due are left to delivery, unless the disk is full: then delivery waits for the
+//!   space that they keep;
 //! - timers of deleted topics are not copied. An index does not name the topics of timers. So if
 //!   many timers may be of deleted topics, the first records of the segment are sampled to decide.
 
@@ -82,7 +84,8 @@ impl TimerScheduler {
     ) -> Option<bool> {
         // If no timer is left, the segment only waits for that to become durable.
         let has_timers = self.sources.head_in(segment.base).is_some()
-            || stragglers_in(cx, *segment).next().is_some();
+            || stragglers_in(cx, *segment).next().is_some()
+            || self.stalled_count_in(cx, segment) > 0;
         if self.relocation.is_some() || !has_timers || is_move_scanning_timers(cx) {
             return None;
         }
@@ -90,6 +93,15 @@ impl TimerScheduler {
             return Some(false);
         }
         self.is_worth_sampling(cx, segment, pending).then_some(true)
+    }
+
+    /// How many timers delivery has taken from a segment, if it may have no space for them.
+    fn stalled_count_in(&self, cx: &ShardContext, segment: &Segment) -> usize {
+        if !cx.is_low_on_space() {
+            return 0;
+        }
+        let range = segment.base..segment.end();
+        self.prefetched.keys().filter(|key| range.contains(&key.position)).count()
     }
 
     fn is_worth_relocating(&self, cx: &ShardContext, segment: &Segment, pending: u64) -> bool {
@@ -108,8 +120,8 @@ impl TimerScheduler {
         let mut to_copy = 0;
         let mut records = 0;
         let mut frees_enough = |segment: &Segment| {
-            let left = self.sources.remaining_in(segment.base) as u128;
-            to_copy += (left * u128::from(live)).div_ceil(u128::from(pending));
+            let left = self.sources.remaining_in(segment.base) + self.stalled_count_in(cx, segment);
+            to_copy += (left as u128 * u128::from(live)).div_ceil(u128::from(pending));
             records += segment.index.map_or(0, |pages| u128::from(pages.record_count));
             to_copy * RECORDS_PER_TIMER_MIN as u128 <= records
         };
@@ -232,13 +244,20 @@ impl TimerScheduler {
     }
 
     /// Pulls timers that are to be copied. Those that are due soon are left to delivery, unless
-    /// later ones of the segment are copied.
+    /// later ones of the segment are copied, or the disk is full.
     fn pull_for_relocation(&mut self, cx: &mut ShardContext, segment: Segment) {
-        let horizon = cx.delay_clock.wall_ms.saturating_add(PREFETCH_MS);
+        let takes_due = cx.is_low_on_space();
+        let soon_ms = cx.delay_clock.wall_ms.saturating_add(PREFETCH_MS);
+        let horizon = if takes_due { i64::MIN } else { soon_ms };
+        let fired = cx.state.timer_marks.last_fired();
+        let is_own = |key: TimerKey| (segment.base..segment.end()).contains(&key.position);
         let Some(mut relocation) = self.relocation.take() else { return };
         let batch = &mut relocation.batch;
         let has_capacity =
             |batch: &TimerReadBatch| batch.len() < BATCH_MAX && batch.bytes() < BATCH_BYTES_MAX;
+        if batch.len() == 0 && takes_due {
+            self.prefetched.transfer_to(batch, |key| key <= fired && is_own(key));
+        }
         if batch.len() == 0 {
             let is_far = |key: TimerKey| key.due_ms > horizon && !self.prefetched.contains(key);
             for (key, bytes) in stragglers_in(cx, segment).filter(|(key, _)| is_far(*key)) {
@@ -250,7 +269,6 @@ impl TimerScheduler {
         }
         // One key records the progress of the other timers, so those below the delivery mark get a
         // batch of their own.
-        let fired = cx.state.timer_marks.last_fired();
         let has_stragglers = batch.first().is_some_and(|(key, _)| key <= fired);
         let before = batch.len();
         while !has_stragglers
@@ -266,10 +284,8 @@ impl TimerScheduler {
         }
         // Timers that delivery has already taken from the segment are due before these, and a
         // restart would count them as finished. So they are copied too.
-        if batch.len() > before {
-            let range = segment.base..segment.end();
-            let must_relocate = |key: TimerKey| key > fired && range.contains(&key.position);
-            self.prefetched.transfer_to(batch, must_relocate);
+        if batch.len() > before || takes_due && batch.len() == 0 {
+            self.prefetched.transfer_to(batch, |key| key > fired && is_own(key));
         }
         self.relocation = Some(relocation);
     }
