@@ -41,8 +41,10 @@ pub(super) struct SimReplica {
     pub(super) has_served_as_master: bool,
     /// The handover for which it rejects writes.
     pub(super) handover: Option<(Handover, HandoverCause)>,
-    /// It has completed its last handover, and has not served as a master since.
+    /// It has completed a handover since it last began to serve as a master.
     pub(super) has_handed_over: bool,
+    /// It has not completed the last handover that it began, in this process or an earlier one.
+    pub(super) has_incomplete_handover: bool,
     /// Whether the power failed since it last served.
     pub(super) lost_power: bool,
     /// It lost its disk, and its master does not know.
@@ -75,6 +77,7 @@ impl SimReplica {
             has_served_as_master: false,
             handover: None,
             has_handed_over: false,
+            has_incomplete_handover: false,
             lost_power: false,
             has_unreported_disk_loss: false,
             actions_until_crash: None,

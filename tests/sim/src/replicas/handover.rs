@@ -85,7 +85,7 @@ impl ReplicaSimulation {
         }
         let now_us = replica.now(self.now_us).mono_us;
         replica.handover = Some((Handover::new(number, successor, timeout_us, now_us), cause));
-        replica.has_handed_over = false;
+        replica.has_incomplete_handover = true;
         self.trace(|| format!("broker {broker} hands over: {cause:?}"));
         self.schedule_within(broker, POLL_INTERVAL_US, BrokerEvent::PollHandover);
         self.process_input(broker, Input::Handover(Some(number)))
@@ -125,6 +125,7 @@ impl ReplicaSimulation {
             return Ok(());
         };
         replica.has_handed_over |= result.is_ok();
+        replica.has_incomplete_handover &= result.is_err();
         self.handovers += u64::from(result.is_ok());
         let resumes = result.is_err() && cause != HandoverCause::Signal;
         replica.handover.take_if(|_| resumes);

@@ -184,7 +184,8 @@ impl ReplicaSimulation {
                 // A later process of the broker may be elected, and remove a slave before it serves.
                 let sender = &self.brokers[broker];
                 let has_restarted = sender.host.core.is_some() && sender.handover.is_none();
-                if changes && is_alone && sender.has_handed_over && !has_restarted {
+                let has_handed_over = sender.has_handed_over && !sender.has_incomplete_handover;
+                if changes && is_alone && has_handed_over && !has_restarted {
                     return violation(format!(
                         "broker {broker} has handed over, and removes the last replica that could \
                          succeed it"
