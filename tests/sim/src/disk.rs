@@ -96,9 +96,9 @@ struct CachedWrite {
 
 /// A disk operation in flight.
 #[derive(Debug, Clone)]
+#[allow(missing_docs)]
 pub enum DiskOp {
     /// See `Action::Write`. `writes_completed_before`: the number of writes that had completed when it started.
-    #[allow(missing_docs)]
     Write {
         write: u64,
         position: u64,
@@ -107,34 +107,24 @@ pub enum DiskOp {
         writes_completed_before: u64,
     },
     /// See `Action::Sync`.
-    #[allow(missing_docs)]
     Sync { sync: u64, from: u64, to: u64, writes_completed_before: u64 },
     /// Creates a segment file.
-    #[allow(missing_docs)]
     CreateSegment { base: u64, bytes: u64 },
     /// See `Action::Read`. `data_read_at_start`: the result, if the device reads when the operation starts.
-    #[allow(missing_docs)]
     Read { read: u64, position: u64, bytes: u32, data_read_at_start: Option<Vec<u8>> },
     /// Overwrites a corrupt range with repaired units.
-    #[allow(missing_docs)]
     Repair { position: u64, block: Rc<LogBlock> },
     /// See `Action::WriteIndex`.
-    #[allow(missing_docs)]
     WriteIndex { rows: Arc<SegmentIndexRows> },
     /// See `Action::ReadIndex`.
-    #[allow(missing_docs)]
     ReadIndex { read: u64, base: u64, at: u64, bytes: u32 },
     /// See `Action::RetireSegment`.
-    #[allow(missing_docs)]
     RetireSegment { base: u64 },
     /// See `Action::PunchHole`.
-    #[allow(missing_docs)]
     PunchHole { position: u64, bytes: u64 },
     /// See `Action::Transfer`. Its completion returns the records.
-    #[allow(missing_docs)]
     Transfer { connection: u64, head: Vec<u8>, position: u64, bytes: u32 },
     /// See `Action::WritePage`.
-    #[allow(missing_docs)]
     WriteReplicaPage { block: u64, bytes: Vec<u8> },
 }
 

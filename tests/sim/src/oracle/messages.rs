@@ -43,7 +43,6 @@ pub struct ProduceAck {
 
 /// A message as it was sent.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct SentMessage {
     pub queue: QueueKey,
     pub shard: u16,

@@ -1,6 +1,7 @@
 //! The oracle: a journal and the checks against it. It sees every request when it is delivered and
 //! every response when it leaves the shard, which is the earliest moment at which a client may rely
 //! on it.
+#![allow(missing_docs)] // The names of most fields say all.
 
 pub mod compacted;
 pub mod delayed;
@@ -40,7 +41,6 @@ use transactions::TransactionJournal;
 
 /// A request that has no response yet.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub struct TrackedRequest {
     pub connection: u64,
     pub client: usize,
@@ -69,7 +69,6 @@ pub struct EventTime {
 
 /// Records all requests and responses of the single-broker simulation, and checks the guarantees.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub struct Oracle {
     pub messages: MessageJournal,
     pub groups: GroupOracle,

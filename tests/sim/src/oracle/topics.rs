@@ -23,7 +23,6 @@ pub enum TopicLifecycle {
 
 /// A topic as the oracle expects it. Recreating a name makes a new entry.
 #[derive(Debug, Clone)]
-#[allow(missing_docs)]
 pub struct ExpectedTopic {
     pub name: String,
     pub queues: u32,

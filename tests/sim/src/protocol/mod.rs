@@ -1,6 +1,7 @@
 //! The client side of the wire protocol: building requests ([`request`]), parsing responses
 //! ([`response`]), sequence numbers of batches ([`sequences`]), transactions ([`transactions`]),
 //! and consumers' filters ([`filter`]).
+#![allow(missing_docs)] // The names of most fields say all.
 
 pub mod filter;
 pub mod request;
@@ -21,7 +22,6 @@ pub type QueueKey = (u32, u32);
 
 /// One queue in a fetch.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct FetchTarget {
     pub queue: QueueKey,
     pub offset: u64,
@@ -32,7 +32,6 @@ pub struct FetchTarget {
 
 /// One queue in a commit or reset.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct OffsetCommit {
     pub queue: QueueKey,
     pub offset: u64,
@@ -41,7 +40,6 @@ pub struct OffsetCommit {
 
 /// The parameters of a pop request.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct PopParams {
     pub group: u32,
     pub topic: u32,
@@ -56,7 +54,6 @@ pub struct PopParams {
 
 /// Identifies one delivery of a popped message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct SimReceipt {
     pub queue: QueueKey,
     pub offset: u64,
@@ -65,7 +62,6 @@ pub struct SimReceipt {
 
 /// One message of a pop response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct PoppedEntry {
     pub queue: QueueKey,
     pub offset: u64,
@@ -75,7 +71,6 @@ pub struct PoppedEntry {
 
 /// What a request is for: kept until its response comes, for the client and the oracle.
 #[derive(Debug, Clone)]
-#[allow(missing_docs)]
 pub enum RequestIntent {
     /// Messages `first .. first + count` of the journal.
     Produce {
@@ -198,7 +193,6 @@ pub enum RequestIntent {
 
 /// A delayed message that can be recalled.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct RecallTarget {
     pub index: u32,
     pub shard: u16,
@@ -210,7 +204,6 @@ pub struct RecallTarget {
 
 /// An encoded request frame with its intent.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub struct SimRequest {
     pub shard: u16,
     pub correlation: u64,
@@ -223,7 +216,6 @@ pub struct SimRequest {
 
 /// A record as a consumer received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct ReceivedRecord {
     pub queue: QueueKey,
     pub offset: u64,
@@ -244,7 +236,6 @@ pub struct ReceivedRecord {
 
 /// One queue of a fetch response.
 #[derive(Debug, Clone)]
-#[allow(missing_docs)]
 pub struct QueueFetchResult {
     pub queue: QueueKey,
     pub next_offset: u64,
@@ -256,7 +247,6 @@ pub struct QueueFetchResult {
 
 /// One queue of an offsets response.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct ReportedOffsets {
     pub queue: QueueKey,
     pub committed: i64,
@@ -267,7 +257,6 @@ pub struct ReportedOffsets {
 
 /// An entry in a list of open transactions.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub struct ListedTransaction {
     pub number: u64,
     pub message_id: [u8; 16],
@@ -277,7 +266,6 @@ pub struct ListedTransaction {
 
 /// A topic as a response describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct ReportedTopic {
     pub name: String,
     pub id: u32,
@@ -288,7 +276,6 @@ pub struct ReportedTopic {
 
 /// A broker's response, decoded according to its request's intent.
 #[derive(Debug, Clone)]
-#[allow(missing_docs)]
 pub enum ParsedResponse {
     Rejected {
         status: Status,

@@ -32,7 +32,6 @@ impl RequestBuilder {
     }
 
     /// A request with the table that `build` makes and a copy of `run`.
-    #[allow(clippy::too_many_arguments)]
     pub fn request<T>(
         &mut self,
         opcode: Opcode,
@@ -499,7 +498,6 @@ impl RequestBuilder {
 
 /// A topic's retention by time and size; 0: the broker's default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct RetentionLimits {
     pub ms: u64,
     pub bytes: u64,
@@ -507,7 +505,6 @@ pub struct RetentionLimits {
 
 /// The parameters of a request that sends a message back for retry.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub struct SendBackParams {
     pub member: u128,
     pub attempts: u16,
@@ -517,7 +514,6 @@ pub struct SendBackParams {
 
 /// The parameters of a group heartbeat.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub struct HeartbeatParams<'a> {
     pub group: &'a str,
     pub member: u128,

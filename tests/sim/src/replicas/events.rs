@@ -4,7 +4,6 @@ use super::handover::HandoverCause;
 
 /// An event for one incarnation of a broker. It is dropped if the broker has restarted.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub(super) enum BrokerEvent {
     TurnEnd,
     Tick {
@@ -48,7 +47,6 @@ pub(super) enum BrokerEvent {
 
 /// An event of the replica simulation.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
 pub(super) enum ReplicaSimEvent {
     Broker {
         broker: usize,

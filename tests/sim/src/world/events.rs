@@ -5,7 +5,6 @@ use ringmq_core::route::TopicRoutes;
 
 /// A simulation event. Events for the broker carry its incarnation, and are dropped in any other.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub(super) enum SimEvent {
     Wake {
         client: usize,
