@@ -63,8 +63,7 @@ impl SingleBrokerSimulation {
         let at_us = due_us.max(now_us + 1) + self.random.below(jitter_us);
         if slot.tick_us.is_none_or(|armed| due_us < armed.saturating_sub(1000)) {
             slot.tick_us = Some(at_us);
-            self.events
-                .schedule(at_us, SimEvent::Tick { incarnation: self.incarnation, shard, at_us });
+            self.schedule_at(at_us, SimEvent::Tick { shard, at_us });
         }
     }
 
@@ -106,7 +105,7 @@ impl SingleBrokerSimulation {
             }
             HostAction::Other(Action::OpenRing { log_id, bytes }) => {
                 slot.host.disk.open_ring(log_id, bytes);
-                self.schedule_ring_completion(shard, self.plan.device_us);
+                self.schedule_within(self.plan.device_us, SimEvent::StagingRingDone { shard });
             }
             HostAction::Other(Action::Stage(unit)) => {
                 let end = unit.position + unit.block.bytes().len() as u64;
@@ -114,7 +113,7 @@ impl SingleBrokerSimulation {
                 let outcome = self.pick_staging_outcome();
                 trace!(self, "shard {shard} stages {}: {outcome:?}", unit.position);
                 self.oracle.summary.staged += 1;
-                self.schedule_ring_completion(shard, 3);
+                self.schedule_within(3, SimEvent::StagingRingDone { shard });
                 self.shards[usize::from(shard)].host.disk.stage(&unit, outcome)?;
             }
             HostAction::Respond { connection, bytes, head_bytes } if head_bytes == bytes.len() => {
@@ -170,23 +169,16 @@ impl SingleBrokerSimulation {
         }
     }
 
-    fn schedule_ring_completion(&mut self, shard: u16, within_us: u64) {
-        let at_us = self.clock.mono_us() + self.random.between(1, within_us);
-        self.events
-            .schedule(at_us, SimEvent::StagingRingDone { incarnation: self.incarnation, shard });
-    }
-
     pub(super) fn start_disk_op(&mut self, shard: u16, mut op: DiskOp) -> CheckResult {
         let early = self.planted.tamper_op_completes_early(&mut op);
         let usual_us = self.pick_latency_us(&op);
         let limp = &mut self.shards[usize::from(shard)].host.limp;
         let mut latency_us = limp.latency_us(&op, self.clock.mono_us(), usual_us);
         if let (true, DiskOp::Write { write, .. }) = (early, &op) {
-            let incarnation = self.incarnation;
             let write = *write;
-            self.events.schedule(
+            self.schedule_at(
                 self.clock.mono_us() + 1,
-                SimEvent::WriteReportedEarly { incarnation, shard, write },
+                SimEvent::WriteReportedEarly { shard, write },
             );
             latency_us *= 20;
         }
@@ -200,8 +192,7 @@ impl SingleBrokerSimulation {
             slot.ops_reported_early.insert(id);
         }
         let at_us = self.clock.mono_us() + latency_us;
-        self.events
-            .schedule(at_us, SimEvent::DiskDone { incarnation: self.incarnation, shard, op: id });
+        self.schedule_at(at_us, SimEvent::DiskDone { shard, op: id });
         Ok(())
     }
 
@@ -235,11 +226,7 @@ impl SingleBrokerSimulation {
         let now_us = self.clock.mono_us();
         if slot.host.is_op_delayed(id) {
             let within_us = slot.host.limp.retry_within_us(now_us, self.plan.device_us);
-            let at_us = now_us + self.random.between(1, within_us);
-            self.events.schedule(
-                at_us,
-                SimEvent::DiskDone { incarnation: self.incarnation, shard, op: id },
-            );
+            self.schedule_within(within_us, SimEvent::DiskDone { shard, op: id });
             return Ok(());
         }
         let op = slot.host.disk.op(id);
@@ -372,9 +359,7 @@ impl SingleBrokerSimulation {
         self.record_awaited_by_fetch(&pending, &response);
         let link = self.connections.get_mut(&connection).expect("it was just there");
         link.responses.push_back((pending.intent, response));
-        let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
-        self.events
-            .schedule(at_us, SimEvent::Response { incarnation: self.incarnation, connection });
+        self.schedule_within(self.plan.network_us, SimEvent::Response { connection });
         Ok(())
     }
 
@@ -387,8 +372,7 @@ impl SingleBrokerSimulation {
             None => (from, to, message),
         };
         self.peers.entry((from, to)).or_default().push_back(message);
-        let at_us = self.clock.mono_us() + self.random.between(1, 200);
-        self.events.schedule(at_us, SimEvent::Peer { incarnation: self.incarnation, from, to });
+        self.schedule_within(200, SimEvent::Peer { from, to });
     }
 
     fn handle_topic_change(&mut self, shard: u16, change: TopicChange) -> CheckResult {
@@ -432,7 +416,6 @@ impl SingleBrokerSimulation {
         let routes = TopicRoutes { topic: topic.to_owned(), brokers };
         // A fixed delay keeps route updates in order.
         let at_us = self.clock.mono_us() + 2 * self.plan.network_us;
-        self.events
-            .schedule(at_us, SimEvent::Routes { incarnation: self.incarnation, shard, routes });
+        self.schedule_at(at_us, SimEvent::Routes { shard, routes });
     }
 }

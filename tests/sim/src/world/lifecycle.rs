@@ -29,7 +29,7 @@ impl SingleBrokerSimulation {
     pub fn run(mut self) -> CheckResult<RunSummary> {
         trace!(self, "{:#?}", self.plan);
         for client in 0..self.clients.len() {
-            self.events.schedule(self.clock.mono_us() + client as u64, SimEvent::Wake { client });
+            self.schedule_at(self.clock.mono_us() + client as u64, SimEvent::Wake { client });
         }
         for incarnation in self.plan.incarnations.clone() {
             let end = incarnation.crash_kind;
@@ -210,7 +210,7 @@ impl SingleBrokerSimulation {
     /// Checks the disks' free space, reports changes to the shards, and schedules the next check.
     pub(super) fn poll_free_space(&mut self) -> CheckResult {
         let at_us = self.clock.mono_us() + FREE_SPACE_POLL_US;
-        self.events.schedule(at_us, SimEvent::PollFreeSpace { incarnation: self.incarnation });
+        self.schedule_at(at_us, SimEvent::PollFreeSpace);
         for shard in 0..self.plan.shards {
             let slot = &mut self.shards[usize::from(shard)];
             let has_space =

@@ -107,9 +107,7 @@ impl SingleBrokerSimulation {
             pending.intent,
             ParsedResponse::Rejected { status, message, maybe_stored: false },
         ));
-        let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
-        self.events
-            .schedule(at_us, SimEvent::Response { incarnation: self.incarnation, connection });
+        self.schedule_within(self.plan.network_us, SimEvent::Response { connection });
     }
 
     /// Closes a connection after a failed transfer, because a partly sent frame cannot be

@@ -86,7 +86,8 @@ pub struct SingleBrokerSimulation {
     plan: SimulationPlan,
     random: SeededRng,
     clock: SimClock,
-    events: EventQueue<SimEvent>,
+    /// Each event with the incarnation that scheduled it.
+    events: EventQueue<(u32, SimEvent)>,
     /// Number of the broker's incarnation, and its plan.
     incarnation: u32,
     incarnation_plan: IncarnationPlan,
@@ -217,7 +218,7 @@ impl SingleBrokerSimulation {
             if self.crashing {
                 return Ok(false);
             }
-            let Some((at_us, event)) = self.events.pop_until(end_us) else {
+            let Some((at_us, (incarnation, event))) = self.events.pop_until(end_us) else {
                 self.clock.advance_to(end_us.max(self.clock.mono_us()));
                 return Ok(done(self));
             };
@@ -230,32 +231,29 @@ impl SingleBrokerSimulation {
             if self.event_number - self.idle_wakes > EVENTS_MAX {
                 return violation("the world does not come to rest");
             }
-            self.handle_event(event)?;
+            self.handle_event(incarnation, event)?;
         }
     }
 
-    fn handle_event(&mut self, event: SimEvent) -> CheckResult {
-        let is_current = |incarnation: u32| incarnation == self.incarnation && self.up;
+    fn handle_event(&mut self, incarnation: u32, event: SimEvent) -> CheckResult {
         match event {
-            SimEvent::Wake { client } => return self.wake_client(client),
-            SimEvent::UndoClockJump => self.undo_clock_jump(),
-            SimEvent::PollFreeSpace { incarnation } if is_current(incarnation) => {
-                return self.poll_free_space();
+            SimEvent::Wake { client } => self.wake_client(client),
+            SimEvent::UndoClockJump => {
+                self.undo_clock_jump();
+                Ok(())
             }
-            SimEvent::Request { incarnation, connection } if is_current(incarnation) => {
-                return self.deliver_request(connection);
+            _ if incarnation != self.incarnation || !self.up => Ok(()),
+            SimEvent::PollFreeSpace => self.poll_free_space(),
+            SimEvent::Request { connection } => self.deliver_request(connection),
+            SimEvent::Response { connection } => self.deliver_response(connection),
+            SimEvent::Closed { connection, shard } => {
+                self.process_input(shard, Input::ConnectionClosed { connection })
             }
-            SimEvent::Response { incarnation, connection } if is_current(incarnation) => {
-                return self.deliver_response(connection);
-            }
-            SimEvent::Closed { incarnation, connection, shard } if is_current(incarnation) => {
-                return self.process_input(shard, Input::ConnectionClosed { connection });
-            }
-            SimEvent::TurnEnd { incarnation, shard } if is_current(incarnation) => {
+            SimEvent::TurnEnd { shard } => {
                 self.shards[usize::from(shard)].turn_end_scheduled = false;
-                return self.process_input(shard, Input::TurnEnd);
+                self.process_input(shard, Input::TurnEnd)
             }
-            SimEvent::Tick { incarnation, shard, at_us } if is_current(incarnation) => {
+            SimEvent::Tick { shard, at_us } => {
                 let slot = &mut self.shards[usize::from(shard)];
                 if slot.tick_us != Some(at_us) {
                     // An earlier tick has replaced this one.
@@ -266,48 +264,37 @@ impl SingleBrokerSimulation {
                     self.schedule_tick(shard);
                     return Ok(());
                 }
-                return self.process_input(shard, Input::Tick);
+                self.process_input(shard, Input::Tick)
             }
-            SimEvent::DiskDone { incarnation, shard, op } if is_current(incarnation) => {
-                return self.complete_disk_op(shard, op);
-            }
-            SimEvent::StagingRingDone { incarnation, shard } if is_current(incarnation) => {
+            SimEvent::DiskDone { shard, op } => self.complete_disk_op(shard, op),
+            SimEvent::StagingRingDone { shard } => {
                 let input = self.shards[usize::from(shard)].host.disk.next_ring_completion();
-                return input.map_or(Ok(()), |input| self.process_input(shard, input));
+                input.map_or(Ok(()), |input| self.process_input(shard, input))
             }
-            SimEvent::WriteReportedEarly { incarnation, shard, write }
-                if is_current(incarnation) =>
-            {
-                return self.process_input(shard, Input::Written { write, result: Ok(()) });
+            SimEvent::WriteReportedEarly { shard, write } => {
+                self.process_input(shard, Input::Written { write, result: Ok(()) })
             }
-            SimEvent::Peer { incarnation, from, to } if is_current(incarnation) => {
+            SimEvent::Peer { from, to } => {
                 let message = self.peers.get_mut(&(from, to)).and_then(VecDeque::pop_front);
                 let Some(message) = message else { return Ok(()) };
                 trace!(self, "shard {to} hears from {from}: {message:?}");
-                return self.process_input(to, Input::Peer { from, message });
+                self.process_input(to, Input::Peer { from, message })
             }
-            SimEvent::Routes { incarnation, shard, routes } if is_current(incarnation) => {
-                return self.process_input(shard, Input::Routes(routes));
-            }
-            SimEvent::DiskSpaceChanged { incarnation, shard, has_space }
-                if is_current(incarnation) =>
-            {
+            SimEvent::Routes { shard, routes } => self.process_input(shard, Input::Routes(routes)),
+            SimEvent::DiskSpaceChanged { shard, has_space } => {
                 trace!(self, "shard {shard} disk has room: {has_space}");
                 // Transfers from file to socket are switched off and on along with it.
                 self.process_input(shard, Input::CanTransfer(has_space))?;
-                return self.process_input(shard, Input::DiskHasSpace(has_space));
+                self.process_input(shard, Input::DiskHasSpace(has_space))
             }
-            _ => {}
         }
-        Ok(())
     }
 
     fn wake_client(&mut self, client: usize) -> CheckResult {
         let pace_us = self.incarnation_plan.client_step_us;
         let audits = client == AUDITOR && !self.auditor().is_done();
         let pace_us = if audits { pace_us.min(1000) } else { pace_us };
-        let next_us = self.clock.mono_us() + self.random.between(1, 2 * pace_us);
-        self.events.schedule(next_us, SimEvent::Wake { client });
+        self.schedule_within(2 * pace_us, SimEvent::Wake { client });
         if !self.up {
             return Ok(());
         }
@@ -338,21 +325,14 @@ impl SingleBrokerSimulation {
                 self.fake_elapsed_us += self.clock_jump_ms as u64 * 1000;
             }
             let back_us = self.clock.mono_us() + self.random.below(5_000_000);
-            self.events.schedule(back_us, SimEvent::UndoClockJump);
+            self.schedule_at(back_us, SimEvent::UndoClockJump);
         }
         if faults.disk_full_toggle > 0 && self.random.once_in(faults.disk_full_toggle) {
             let shard = self.random.below(u64::from(self.plan.shards)) as u16;
-            let incarnation = self.incarnation;
             let now_us = self.clock.mono_us();
             let until_us = now_us + self.random.below(20 * self.incarnation_plan.client_step_us);
-            self.events.schedule(
-                now_us,
-                SimEvent::DiskSpaceChanged { incarnation, shard, has_space: false },
-            );
-            self.events.schedule(
-                until_us + 1,
-                SimEvent::DiskSpaceChanged { incarnation, shard, has_space: true },
-            );
+            self.schedule_at(now_us, SimEvent::DiskSpaceChanged { shard, has_space: false });
+            self.schedule_at(until_us + 1, SimEvent::DiskSpaceChanged { shard, has_space: true });
         }
     }
 
@@ -394,9 +374,7 @@ impl SingleBrokerSimulation {
         link.requests.clear();
         link.responses.clear();
         self.pending.retain(|_, pending| pending.connection != connection);
-        let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
-        self.events
-            .schedule(at_us, SimEvent::Closed { incarnation: self.incarnation, connection, shard });
+        self.schedule_within(self.plan.network_us, SimEvent::Closed { connection, shard });
     }
 
     fn send_request(&mut self, client: usize, connection: u64, request: SimRequest) {
@@ -427,9 +405,7 @@ impl SingleBrokerSimulation {
         if waiting > 1 && self.planted.reorders_request() {
             link.requests.swap(waiting - 1, waiting - 2);
         }
-        let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
-        self.events
-            .schedule(at_us, SimEvent::Request { incarnation: self.incarnation, connection });
+        self.schedule_within(self.plan.network_us, SimEvent::Request { connection });
     }
 
     /// Delivers a connection's next request to its shard, unless it must wait.
@@ -442,8 +418,7 @@ impl SingleBrokerSimulation {
             link.held_since_us.get_or_insert(now_us);
             let limp = &self.shards[usize::from(link.shard)].host.limp;
             let at_us = now_us + self.random.between(20, limp.retry_within_us(now_us, 400));
-            self.events
-                .schedule(at_us, SimEvent::Request { incarnation: self.incarnation, connection });
+            self.schedule_at(at_us, SimEvent::Request { connection });
             return Ok(());
         }
         let link = self.connections.get_mut(&connection).expect("it was just there");
@@ -476,7 +451,7 @@ impl SingleBrokerSimulation {
         if !slot.turn_end_scheduled {
             slot.turn_end_scheduled = true;
             let at_us = self.clock.mono_us() + self.random.below(30);
-            self.events.schedule(at_us, SimEvent::TurnEnd { incarnation: self.incarnation, shard });
+            self.schedule_at(at_us, SimEvent::TurnEnd { shard });
         }
         let Some(since_us) = held_us else {
             return self.process_input(shard, Input::Request { connection, frame });
@@ -498,10 +473,7 @@ impl SingleBrokerSimulation {
         self.oracle.check_response(&pending, &response, when, disk)?;
         let link = self.connections.get_mut(&connection).expect("its request came on it");
         link.responses.push_back((pending.intent, response));
-        self.events.schedule(
-            when.at_us + 1,
-            SimEvent::Response { incarnation: self.incarnation, connection },
-        );
+        self.schedule_at(when.at_us + 1, SimEvent::Response { connection });
         Ok(())
     }
 
