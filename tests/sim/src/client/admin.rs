@@ -3,7 +3,7 @@
 use crate::client::{ClientContext, WorkloadPhase};
 use crate::oracle::topics::{ExpectedTopic, TopicLifecycle};
 use crate::plan::{Scenario, SimulationPlan};
-use crate::protocol::{OffsetCommit, ParsedResponse, RequestIntent, RetentionLimits};
+use crate::protocol::{OffsetCommit, RequestIntent, RetentionLimits};
 
 /// Name of a topic that exists for the whole run.
 pub fn permanent_topic(number: usize) -> String {
@@ -120,7 +120,7 @@ impl SimAdmin {
     }
 
     /// Marks a topic creation or deletion as finished.
-    pub fn handle_response(&mut self, intent: &RequestIntent, _response: &ParsedResponse) {
+    pub fn handle_response(&mut self, intent: &RequestIntent) {
         if matches!(intent, RequestIntent::CreateTopic { .. } | RequestIntent::DeleteTopic { .. }) {
             self.in_flight = false;
         }

@@ -15,15 +15,16 @@ const SYNC: u8 = 1;
 /// Queues in one of the auditor's fetches.
 const QUEUES_PER_FETCH: usize = 6;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum AuditStage {
     /// The queues' end offsets are still to be queried.
+    #[default]
     Ends,
     Reading,
     Done,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ShardAudit {
     stage: AuditStage,
     waiting: bool,
@@ -39,32 +40,19 @@ enum ProbeMessageState {
 }
 
 /// The client that reads all queues after each restart, so that the oracle can check recovery.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RecoveryAuditor {
     listed: bool,
     listing: bool,
     shards: Vec<ShardAudit>,
     probes: BTreeMap<QueueKey, ProbeMessageState>,
-    verdict: CheckResult,
 }
 
 impl RecoveryAuditor {
     /// Creates an auditor for a broker with `shards` shards.
     pub fn new(shards: u16) -> RecoveryAuditor {
-        let mut auditor = RecoveryAuditor {
-            listed: false,
-            listing: false,
-            shards: Vec::new(),
-            probes: BTreeMap::new(),
-            verdict: Ok(()),
-        };
-        auditor.shards.resize_with(usize::from(shards), || ShardAudit {
-            stage: AuditStage::Ends,
-            waiting: false,
-            ends: BTreeMap::new(),
-            next: BTreeMap::new(),
-        });
-        auditor
+        let shards = (0..shards).map(|_| ShardAudit::default()).collect();
+        RecoveryAuditor { shards, ..RecoveryAuditor::default() }
     }
 
     /// Whether the topics of this incarnation are known.
@@ -85,11 +73,6 @@ impl RecoveryAuditor {
     /// Whether a message went through each of these queues.
     pub fn has_probed(&self, queues: &[QueueKey]) -> bool {
         queues.iter().all(|queue| self.probes.get(queue) == Some(&ProbeMessageState::Seen))
-    }
-
-    /// The first violation that the auditor found, if any.
-    pub fn verdict(&self) -> CheckResult {
-        self.verdict.clone()
     }
 
     /// Describes the audit's progress, for failure reports.
@@ -177,21 +160,8 @@ impl RecoveryAuditor {
         }
     }
 
-    /// Handles a response, and keeps the first violation.
+    /// Checks a response, and advances the audit.
     pub fn handle_response(
-        &mut self,
-        context: &mut ClientContext<'_>,
-        shard: u16,
-        intent: &RequestIntent,
-        response: &ParsedResponse,
-    ) {
-        let verdict = self.advance_audit(context, shard, intent, response);
-        if self.verdict.is_ok() {
-            self.verdict = verdict;
-        }
-    }
-
-    fn advance_audit(
         &mut self,
         context: &mut ClientContext<'_>,
         shard: u16,
@@ -266,12 +236,9 @@ impl RecoveryAuditor {
         });
     }
 
-    /// Starts the audit over after a crash, keeping any violation.
+    /// Starts the audit over after a crash.
     pub fn restart_audit(&mut self) {
-        *self = RecoveryAuditor {
-            verdict: self.verdict.clone(),
-            ..RecoveryAuditor::new(self.shards.len() as u16)
-        };
+        *self = RecoveryAuditor::new(self.shards.len() as u16);
     }
 }
 

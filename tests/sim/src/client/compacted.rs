@@ -25,7 +25,6 @@ pub struct CompactedTopicClient {
     activity: ClientActivity,
     /// The topic was read to its end in this incarnation.
     has_read: bool,
-    verdict: CheckResult,
 }
 
 /// What the client of a compacted topic has in flight.
@@ -57,18 +56,12 @@ impl CompactedTopicClient {
             table: CompactedTopicOracle::default(),
             activity: ClientActivity::Idle,
             has_read: false,
-            verdict: Ok(()),
         }
     }
 
     /// Whether the topic was read to its end in this incarnation.
     pub fn has_scanned_since_restart(&self) -> bool {
         self.has_read
-    }
-
-    /// The violation that this client found, if any.
-    pub fn verdict(&self) -> CheckResult {
-        self.verdict.clone()
     }
 
     /// Creates the topic, continues a scan, or writes a key.
@@ -141,7 +134,7 @@ impl CompactedTopicClient {
         context: &mut ClientContext<'_>,
         intent: &RequestIntent,
         response: &ParsedResponse,
-    ) {
+    ) -> CheckResult {
         match (intent, response) {
             (RequestIntent::CreateCompactedTopic, ParsedResponse::Topic(Some(topic))) => {
                 self.topic = Some(topic.id)
@@ -157,16 +150,17 @@ impl CompactedTopicClient {
         if matches!(self.activity, ClientActivity::AwaitingResponse) {
             self.activity = ClientActivity::Idle;
         }
+        Ok(())
     }
 
     fn handle_fetch_response(
         &mut self,
         context: &mut ClientContext<'_>,
         response: &ParsedResponse,
-    ) {
-        let ClientActivity::Scanning(scan) = &mut self.activity else { return };
+    ) -> CheckResult {
+        let ClientActivity::Scanning(scan) = &mut self.activity else { return Ok(()) };
         scan.in_flight = false;
-        let ParsedResponse::Fetched(fetched) = response else { return };
+        let ParsedResponse::Fetched(fetched) = response else { return Ok(()) };
         // A response omits queues that have no more messages.
         match fetched.first().map_or(Status::Ok, |fetched| fetched.status) {
             Status::Ok => {
@@ -180,23 +174,17 @@ impl CompactedTopicClient {
             Status::OffsetOutOfRange if scan.next < fetched[0].min_offset => {
                 scan.records.clear();
                 scan.next = fetched[0].min_offset;
-                return;
+                return Ok(());
             }
-            Status::ReadFailed => return,
-            status => {
-                self.verdict = violation(format!("a table cannot be read: {status}"));
-                return;
-            }
+            Status::ReadFailed => return Ok(()),
+            status => return violation(format!("a table cannot be read: {status}")),
         }
         if fetched.iter().any(|fetched| scan.next < fetched.high_watermark) {
-            return;
+            return Ok(());
         }
         let queue = scan.queue;
         let records = std::mem::take(&mut scan.records);
-        let verdict = self.table.check_latest_values(|key| key % QUEUES == queue, &records);
-        if self.verdict.is_ok() {
-            self.verdict = verdict;
-        }
+        self.table.check_latest_values(|key| key % QUEUES == queue, &records)?;
         context.oracle.summary.tables += 1;
         if queue + 1 < QUEUES {
             self.activity =
@@ -204,6 +192,7 @@ impl CompactedTopicClient {
         } else {
             (self.activity, self.has_read) = (ClientActivity::Idle, true);
         }
+        Ok(())
     }
 
     /// Forgets the request in flight, and schedules a new scan.

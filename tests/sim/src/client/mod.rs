@@ -12,6 +12,7 @@ pub mod producer;
 pub mod reader;
 pub mod transaction_producer;
 
+use crate::CheckResult;
 use crate::oracle::Oracle;
 use crate::plan::SimulationPlan;
 use crate::protocol::{ParsedResponse, QueueKey, RequestBuilder, RequestIntent, SimRequest};
@@ -159,7 +160,7 @@ impl SimClient {
         shard: u16,
         intent: &RequestIntent,
         response: &ParsedResponse,
-    ) {
+    ) -> CheckResult {
         match self {
             SimClient::Producer(producer) => producer.handle_response(context.now_us, response),
             SimClient::IdempotentProducer(producer) => producer.handle_response(intent, response),
@@ -170,28 +171,25 @@ impl SimClient {
                 producer.handle_response(context, shard, intent, response)
             }
             SimClient::CompactedTopic(table_client) => {
-                table_client.handle_response(context, intent, response)
+                table_client.handle_response(context, intent, response)?
             }
-            SimClient::Admin(admin) => admin.handle_response(intent, response),
+            SimClient::Admin(admin) => admin.handle_response(intent),
             SimClient::Faulty(_) => {}
             SimClient::Auditor(auditor) => {
-                auditor.handle_response(context, shard, intent, response)
+                auditor.handle_response(context, shard, intent, response)?
             }
         }
+        Ok(())
     }
 
     /// The broker closed the connection to a shard: requests in flight on it get no response.
     pub fn handle_disconnect(&mut self, context: &mut ClientContext<'_>, shard: u16) {
         match self {
-            SimClient::Producer(producer) => producer.abandon_requests(),
             SimClient::Reader(reader) => reader.handle_disconnect(shard),
-            SimClient::Member(member) => member.abandon_requests(),
             SimClient::PopConsumer(consumer) => consumer.handle_disconnect(shard),
             SimClient::TransactionProducer(producer) => producer.handle_disconnect(shard),
-            SimClient::CompactedTopic(table_client) => table_client.abandon_requests(),
-            SimClient::Admin(admin) => admin.abandon_requests(),
-            SimClient::IdempotentProducer(_) | SimClient::Faulty(_) => {}
             SimClient::Auditor(auditor) => auditor.handle_disconnect(context, shard),
+            _ => self.abandon_requests(),
         }
     }
 

@@ -336,11 +336,11 @@ impl SingleBrokerSimulation {
         }
     }
 
-    fn with_client(
+    fn with_client<T>(
         &mut self,
         client: usize,
-        act: impl FnOnce(&mut SimClient, &mut ClientContext<'_>),
-    ) {
+        act: impl FnOnce(&mut SimClient, &mut ClientContext<'_>) -> T,
+    ) -> T {
         let listed = self.auditor().has_listed_topics();
         let mut context = ClientContext {
             client,
@@ -357,7 +357,7 @@ impl SingleBrokerSimulation {
             outgoing: Vec::new(),
             connections_to_close: Vec::new(),
         };
-        act(&mut self.clients[client], &mut context);
+        let result = act(&mut self.clients[client], &mut context);
         let ClientContext { outgoing: out, connections_to_close: closed, .. } = context;
         for (connection, shard) in closed {
             self.close_connection(connection, shard);
@@ -365,6 +365,7 @@ impl SingleBrokerSimulation {
         for (connection, request) in out {
             self.send_request(client, connection, request);
         }
+        result
     }
 
     fn close_connection(&mut self, connection: u64, shard: u16) {
@@ -504,11 +505,7 @@ impl SingleBrokerSimulation {
         let shard = link.shard;
         self.with_client(client, |client, context| {
             client.handle_response(context, shard, &intent, &response)
-        });
-        if let SimClient::CompactedTopic(table_client) = &self.clients[client] {
-            table_client.verdict()?;
-        }
-        self.auditor().verdict()
+        })
     }
 }
 
