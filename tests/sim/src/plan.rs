@@ -438,7 +438,7 @@ impl SimulationPlan {
 }
 
 /// An incarnation without injected faults, ended by a kill.
-fn fault_free_incarnation(pace_us: u64, steps: u64) -> IncarnationPlan {
+pub(crate) fn fault_free_incarnation(pace_us: u64, steps: u64) -> IncarnationPlan {
     IncarnationPlan {
         client_step_us: pace_us,
         steps,

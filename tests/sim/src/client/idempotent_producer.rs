@@ -22,7 +22,7 @@ struct PendingBatch {
 }
 
 /// A simulated producer that resends sequenced batches, to exercise deduplication.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SimIdempotentProducer {
     id: u64,
     next_sequence: BTreeMap<QueueKey, u32>,
@@ -32,11 +32,7 @@ pub struct SimIdempotentProducer {
 impl SimIdempotentProducer {
     /// Creates the producer with id `number + 1`.
     pub fn new(number: usize) -> SimIdempotentProducer {
-        SimIdempotentProducer {
-            id: 1 + number as u64,
-            next_sequence: BTreeMap::new(),
-            pending: Vec::new(),
-        }
+        SimIdempotentProducer { id: 1 + number as u64, ..SimIdempotentProducer::default() }
     }
 
     /// The queue of a pending batch whose topic satisfies `serves`, if any.

@@ -26,7 +26,7 @@ struct FailedMessage {
     sent: bool,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct OwnedQueue {
     generation: u32,
     /// The next offset to fetch, once it is known.
@@ -47,7 +47,7 @@ impl OwnedQueue {
 }
 
 /// A simulated queue-based consumer in a consumer group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SimGroupMember {
     group: String,
     /// The filter for its topics. The retry topic is not filtered.
@@ -75,15 +75,8 @@ impl SimGroupMember {
             group,
             filter: plan.group_filters[number % 2],
             topics: (0..plan.topics).map(permanent_topic).chain([retry_topic]).collect(),
-            member: 0,
-            idle_until_us: 0,
-            stalled: false,
             stalls_left: 2,
-            group_id: 0,
-            version: 0,
-            heartbeats_in_flight: 0,
-            queues: BTreeMap::new(),
-            fetching: BTreeSet::new(),
+            ..SimGroupMember::default()
         }
     }
 
@@ -355,13 +348,7 @@ impl SimGroupMember {
     fn apply_assignment(&mut self, queues: &[(QueueKey, u32)]) {
         let before = std::mem::take(&mut self.queues);
         for (queue, generation) in queues {
-            let fresh = OwnedQueue {
-                generation: *generation,
-                next: None,
-                committed: None,
-                querying_offset: false,
-                unfinished: BTreeMap::new(),
-            };
+            let fresh = OwnedQueue { generation: *generation, ..OwnedQueue::default() };
             let same = before.get(queue).filter(|owned| owned.generation == *generation);
             self.queues.insert(*queue, same.cloned().unwrap_or(fresh));
         }

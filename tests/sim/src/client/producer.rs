@@ -48,7 +48,7 @@ const SYNC: u8 = 1;
 const ASYNC: u8 = 2;
 
 /// A simulated producer of plain and delayed messages.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SimProducer {
     window: u32,
     max_batch: u64,
@@ -71,14 +71,7 @@ impl SimProducer {
             Scenario::IdlePeriods => (1, 4, 1024),
             Scenario::SmallDisk => (4, 10, *random.pick(&[1 << 10, 8 << 10])),
         };
-        SimProducer {
-            window,
-            max_batch,
-            max_body_bytes,
-            in_flight: 0,
-            backoff_until_us: 0,
-            burst: None,
-        }
+        SimProducer { window, max_batch, max_body_bytes, ..SimProducer::default() }
     }
 
     /// Sends batches; occasionally disconnects or recalls a delayed message.

@@ -119,7 +119,7 @@ pub(super) struct QueueHistory {
 }
 
 /// The journal of all sent messages, which checks their durability, offsets and order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct MessageJournal {
     /// First half of all message ids of this run.
     id_prefix: u64,
@@ -139,16 +139,7 @@ pub struct MessageJournal {
 impl MessageJournal {
     /// An empty journal; `id_prefix` is in every message id.
     pub fn new(id_prefix: u64) -> MessageJournal {
-        MessageJournal {
-            id_prefix,
-            messages: Vec::new(),
-            queues: BTreeMap::new(),
-            freed_ranges_by_shard: BTreeMap::new(),
-            corrupt_ranges: BTreeMap::new(),
-            max_wall_ms: 0,
-            non_expiring_count: 0,
-            log_end: 0,
-        }
+        MessageJournal { id_prefix, ..MessageJournal::default() }
     }
 
     /// Number of messages sent.

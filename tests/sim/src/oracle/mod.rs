@@ -68,7 +68,7 @@ pub struct EventTime {
 }
 
 /// Records all requests and responses of the single-broker simulation, and checks the guarantees.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Oracle {
     pub messages: MessageJournal,
     pub groups: GroupOracle,
@@ -94,18 +94,11 @@ impl Oracle {
         let forgets = plan.config.transactions_resolved < 100;
         Oracle {
             messages: MessageJournal::new(id_prefix),
-            groups: GroupOracle::default(),
             pops: PopOracle::new(plan.pop_attempts),
-            deliveries: GroupDeliveries::default(),
-            topics: TopicOracle::default(),
             transactions: TransactionJournal::new(forgets),
-            retries: RetryOracle::default(),
-            liveness: LivenessOracle::default(),
-            disk_space: DiskSpaceOracle::default(),
-            summary: RunSummary::default(),
             unchecked_crash_by_shard: vec![None; usize::from(plan.shards)],
-            sent_before_crash: 0,
             is_finalized: plan.config.format == ringmq_core::DataFormat::NEWEST,
+            ..Oracle::default()
         }
     }
 

@@ -7,7 +7,7 @@ use crate::client::{SimClient, WorkloadPhase};
 use crate::disk::CrashKind;
 use crate::host::limp::LimpingDisk;
 use crate::oracle::TrackedRequest;
-use crate::plan::{FaultRatesOneIn, IncarnationPlan, Scenario};
+use crate::plan::{FaultRatesOneIn, IncarnationPlan, Scenario, fault_free_incarnation};
 use crate::{CheckResult, RunSummary, violation};
 use ringmq_core::NoReplicas;
 use ringmq_core::interface::Input;
@@ -80,15 +80,8 @@ impl SingleBrokerSimulation {
     /// The plan for an incarnation in which no operation fails.
     fn fault_free_plan(&self) -> IncarnationPlan {
         IncarnationPlan {
-            client_step_us: 10_000,
-            steps: 0,
-            crash_at_action: None,
-            crash_kind: CrashKind::Kill,
-            quiesces_before_crash: false,
-            recovery_crash_after_calls: None,
             corruption_before_start: self.plan.incarnations[0].corruption_before_start,
-            faults: FaultRatesOneIn::default(),
-            limp: None,
+            ..fault_free_incarnation(10_000, 0)
         }
     }
 
