@@ -6,7 +6,7 @@ mod idempotence;
 
 use crate::disk::{DiskOp, SimDisk};
 use crate::protocol::{
-    FetchTarget, ParsedResponse, PopParams, PoppedEntry, QueueFetchResult, QueueKey,
+    FetchTarget, ParsedResponse, PopParams, PoppedEntry, ProduceAck, QueueFetchResult, QueueKey,
     ReceivedRecord, RequestIntent, SimRequest,
 };
 use crate::random::SeededRng;
@@ -453,20 +453,17 @@ impl RuntimeBugInjector {
             self.dropped.remove_from(response);
         }
         match (intent, response) {
-            (
-                RequestIntent::Produce { queue, .. },
-                ParsedResponse::Produced { base_offset: base, .. },
-            ) => {
-                let last = self.last_base_offsets.insert(*queue, *base);
+            (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced(ack)) => {
+                let last = self.last_base_offsets.insert(*queue, ack.base_offset);
                 if let Some(last) = last.filter(|_| self.triggers(RuntimeBug::OffsetTwice, 10)) {
-                    *base = last;
+                    ack.base_offset = last;
                 }
             }
             (RequestIntent::Produce { count, .. }, response @ ParsedResponse::Rejected { .. })
                 if self.triggers(RuntimeBug::RefusalHidden, 1) =>
             {
-                *response =
-                    ParsedResponse::Produced { base_offset: 0, records: *count, position: 0 };
+                let ack = ProduceAck { base_offset: 0, records: *count, position: 0 };
+                *response = ParsedResponse::Produced(ack);
             }
             (RequestIntent::Recall { .. }, response @ ParsedResponse::Rejected { .. })
                 if self.triggers(RuntimeBug::RecallPretended, 1) =>

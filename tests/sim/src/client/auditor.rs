@@ -183,11 +183,8 @@ impl RecoveryAuditor {
                 audit.stage = AuditStage::Reading;
                 finish_if_all_read(context, shard, audit)?;
             }
-            (
-                RequestIntent::Produce { queue, .. },
-                ParsedResponse::Produced { base_offset: base, .. },
-            ) => {
-                self.probes.insert(*queue, ProbeMessageState::Stored(*base));
+            (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced(ack)) => {
+                self.probes.insert(*queue, ProbeMessageState::Stored(ack.base_offset));
             }
             (RequestIntent::Produce { queue, .. }, _) => {
                 self.probes.remove(queue);

@@ -139,7 +139,7 @@ impl CompactedTopicClient {
             (RequestIntent::CreateCompactedTopic, ParsedResponse::Topic(Some(topic))) => {
                 self.topic = Some(topic.id)
             }
-            (RequestIntent::PutCompactedKey { key, number }, ParsedResponse::Produced { .. }) => {
+            (RequestIntent::PutCompactedKey { key, number }, ParsedResponse::Produced(_)) => {
                 self.table.record_ack(*key, *number);
             }
             (RequestIntent::FetchCompacted, response) => {

@@ -103,7 +103,7 @@ impl SimIdempotentProducer {
     pub fn handle_response(&mut self, intent: &RequestIntent, response: &ParsedResponse) {
         let RequestIntent::IdempotentProduce { first, .. } = intent else { return };
         let is_known = match response {
-            ParsedResponse::Produced { .. } => true,
+            ParsedResponse::Produced(_) => true,
             // These errors are final: the topic is gone.
             ParsedResponse::Rejected { status, .. } => {
                 matches!(status.retry(), Retry::Never | Retry::AfterRefresh)

@@ -301,11 +301,9 @@ impl SimGroupMember {
                 self.heartbeats_in_flight = self.heartbeats_in_flight.saturating_sub(1);
                 self.version = 0;
             }
-            (RequestIntent::Fetch { .. }, _) => {
+            (RequestIntent::Fetch { targets, .. }, _) => {
                 self.fetching.remove(&shard);
-                if let (ParsedResponse::Fetched(fetched), RequestIntent::Fetch { targets, .. }) =
-                    (response, intent)
-                {
+                if let ParsedResponse::Fetched(fetched) = response {
                     for one in fetched {
                         let requested = targets.iter().find(|w| w.queue == one.queue);
                         let generation = requested.map_or(0, |w| w.generation);
@@ -316,14 +314,7 @@ impl SimGroupMember {
                             continue;
                         }
                         self.process_messages(context, one, generation);
-                        self.advance_position(
-                            context,
-                            one.queue,
-                            generation,
-                            one.next_offset,
-                            one.min_offset,
-                            one.status,
-                        );
+                        self.advance_position(context, one, generation);
                     }
                 }
             }
@@ -406,33 +397,26 @@ impl SimGroupMember {
     fn advance_position(
         &mut self,
         context: &mut ClientContext<'_>,
-        queue: QueueKey,
+        fetched: &QueueFetchResult,
         generation: u32,
-        next: u64,
-        min: u64,
-        status: Status,
     ) {
+        let QueueFetchResult { queue, next_offset: next, min_offset: min, status, .. } = *fetched;
         let Some(owned) = self.queues.get_mut(&queue) else { return };
         if owned.generation != generation {
             return;
         }
+        let key = (self.group_id, queue, generation);
         match status {
             Status::Ok => owned.next = Some(next),
             Status::OffsetOutOfRange => {
-                context
-                    .oracle
-                    .retries
-                    .drop_unfinished_below((self.group_id, queue, generation), min);
+                context.oracle.retries.drop_unfinished_below(key, min);
                 owned.next = Some(min);
             }
             // Skip corrupt messages.
             Status::Corrupt => {
                 owned.next = owned.next.map(|requested| next.max(requested + 1));
                 let below = owned.next.unwrap_or(next);
-                context
-                    .oracle
-                    .retries
-                    .drop_unfinished_below((self.group_id, queue, generation), below);
+                context.oracle.retries.drop_unfinished_below(key, below);
             }
             Status::Fenced => {
                 self.queues.remove(&queue);

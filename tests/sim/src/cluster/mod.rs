@@ -256,7 +256,7 @@ impl FifoOrderingSimulation {
         let intent = RequestIntent::Produce { queue, first: 0, count: 1 };
         let request = self.requests.produce(0, false, queue, 1, Flush::Sync.0, &run, intent);
         match parse_response(&broker.call(&request.bytes)?, &request.intent)? {
-            ParsedResponse::Produced { .. } => self.acked_by_message_group[number] += 1,
+            ParsedResponse::Produced(_) => self.acked_by_message_group[number] += 1,
             error if self.has_fixed_layout() => return violation(format!("{name}: {error:?}")),
             _ => {}
         }

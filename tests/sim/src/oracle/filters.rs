@@ -13,11 +13,6 @@ use crate::{CheckResult, violation};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl MessageJournal {
-    fn message_at(&self, queue: QueueKey, offset: u64) -> Option<&MessageHistory> {
-        let slot = self.queues.get(&queue)?.message_index_by_offset.get(offset as usize)?;
-        slot.map(|index| &self.messages[index as usize])
-    }
-
     /// Whether the message just seen at an offset matches the filter.
     pub fn matches_filter(&self, queue: QueueKey, offset: u64, filter: &SimFilter) -> bool {
         self.message_at(queue, offset).is_some_and(|message| message.matches_filter(filter))

@@ -8,8 +8,9 @@
 //!
 //! A batch lost in a power failure may be stored again, whether or not it was acknowledged.
 
-use super::messages::{MessageJournal, MessageState, ProduceAck};
+use super::messages::{MessageJournal, MessageState};
 use crate::disk::SimDisk;
+use crate::protocol::ProduceAck;
 use crate::{CheckResult, RunSummary, violation};
 use ringmq_schema::error::Status;
 use std::ops::Range;

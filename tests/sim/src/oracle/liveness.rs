@@ -56,7 +56,7 @@ impl LivenessOracle {
     ) -> CheckResult {
         let acks = self.acknowledged_ends.get(&queue).filter(|_| self.max_latency_us.is_some());
         let mut acks = acks.into_iter().flatten();
-        match acks.find(|(acked, event)| *acked > end && *event < pending.delivered_event) {
+        match acks.find(|(acked, event)| *acked > end && *event < pending.delivered.event_number) {
             Some((acked, _)) => violation(format!(
                 "queue {queue:?} was acknowledged up to {acked}, and ends at {end} for {pending:?}"
             )),
@@ -87,7 +87,7 @@ impl LivenessOracle {
                 || requested.is_some_and(|requested| fetched.next_offset > requested.offset)
         };
         let is_ready =
-            self.servable_since(targets).is_some_and(|since| since < pending.delivered_us);
+            self.servable_since(targets).is_some_and(|since| since < pending.delivered.at_us);
         if self.max_latency_us.is_some() && is_ready && !fetched.iter().any(advances) {
             return violation(format!(
                 "something is ready, and a fetch brings nothing: {pending:?}"
@@ -98,15 +98,16 @@ impl LivenessOracle {
 
     /// Checks that the response to a delivered request is not overdue at `now_us`.
     pub fn check_deadline(&self, pending: &TrackedRequest, now_us: u64) -> CheckResult {
-        let (Some(max_latency_us), true) = (self.max_latency_us, pending.delivered_event > 0)
+        let (Some(max_latency_us), true) =
+            (self.max_latency_us, pending.delivered.event_number > 0)
         else {
             return Ok(());
         };
-        let mut due_us = pending.delivered_us + u64::from(pending.wait_ms) * 1000;
+        let mut due_us = pending.delivered.at_us + u64::from(pending.wait_ms) * 1000;
         if let RequestIntent::Fetch { targets: wanted, .. } = &pending.intent
             && let Some(since) = self.servable_since(wanted)
         {
-            due_us = due_us.min(since.max(pending.delivered_us));
+            due_us = due_us.min(since.max(pending.delivered.at_us));
         }
         if due_us + max_latency_us < now_us {
             let late_ms = (now_us - due_us) / 1000;

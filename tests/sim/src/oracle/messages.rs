@@ -10,7 +10,7 @@
 //! - a message that a consumer saw is on the medium, and stays there.
 
 use crate::disk::{CrashKind, SimDisk};
-use crate::protocol::{MessageAttributes, QueueKey, ReceivedRecord};
+use crate::protocol::{MessageAttributes, ProduceAck, QueueKey, ReceivedRecord};
 use crate::{CheckResult, RunSummary, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::record::NO_OFFSET;
@@ -28,17 +28,6 @@ pub(super) enum MessageState {
     Rejected,
     /// Missing after a restart: must not come back.
     LostInRestart,
-}
-
-/// The broker's acknowledgement of a batch.
-#[derive(Debug, Clone, Copy)]
-pub struct ProduceAck {
-    /// Offset of the first message, or `NO_OFFSET` if it is delayed.
-    pub base_offset: u64,
-    /// Number of messages stored.
-    pub records: u32,
-    /// Log position of the first message.
-    pub position: u64,
 }
 
 /// A message as it was sent.
@@ -540,12 +529,12 @@ impl MessageJournal {
 
     /// What is known of an offset, for a report.
     pub fn describe(&self, key: QueueKey, offset: u64) -> String {
-        let slot = self
-            .queues
-            .get(&key)
-            .and_then(|q| q.message_index_by_offset.get(offset as usize))
-            .copied();
-        format!("{:?}", slot.flatten().map(|index| &self.messages[index as usize]))
+        format!("{:?}", self.message_at(key, offset))
+    }
+
+    pub(super) fn message_at(&self, key: QueueKey, offset: u64) -> Option<&MessageHistory> {
+        let slot = self.queues.get(&key)?.message_index_by_offset.get(offset as usize)?;
+        slot.map(|index| &self.messages[index as usize])
     }
 
     /// Records that an offset was reported as corrupt. Returns false if it cannot be.
@@ -568,12 +557,7 @@ impl MessageJournal {
 
     /// Whether an offset may be corrupt.
     pub fn may_be_corrupt(&self, key: QueueKey, shard: u16, offset: u64) -> bool {
-        let slot = self
-            .queues
-            .get(&key)
-            .and_then(|q| q.message_index_by_offset.get(offset as usize))
-            .copied();
-        let message = slot.flatten().map(|index| &self.messages[index as usize]);
+        let message = self.message_at(key, offset);
         // This includes a delayed message that may have been delivered at another position before.
         let has_corruption = self.has_corruption(shard);
         let is_doubtful =

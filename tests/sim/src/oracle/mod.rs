@@ -29,7 +29,7 @@ use disk_space::DiskSpaceOracle;
 use filters::GroupDeliveries;
 use groups::GroupOracle;
 use liveness::LivenessOracle;
-use messages::{MessageJournal, ProduceAck};
+use messages::MessageJournal;
 use pops::PopOracle;
 use retries::RetryOracle;
 use ringmq_schema::error::{Retry, Status};
@@ -49,9 +49,8 @@ pub struct TrackedRequest {
     pub intent: RequestIntent,
     /// How long the request may long-poll, ms.
     pub wait_ms: u32,
-    /// Number of the event that delivered the request, and its time; 0: still in transit.
-    pub delivered_event: u64,
-    pub delivered_us: u64,
+    /// When the request was delivered; event 0: still in transit.
+    pub delivered: EventTime,
     /// The group's known minimum committed offsets at delivery, one per requested queue.
     pub min_committed_at_delivery: Vec<Option<u64>>,
     /// High watermarks that had been reported when a slow response began.
@@ -59,7 +58,7 @@ pub struct TrackedRequest {
 }
 
 /// A point in the simulation.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct EventTime {
     /// Monotonic time.
     pub at_us: u64,
@@ -80,6 +79,7 @@ pub struct Oracle {
     pub liveness: LivenessOracle,
     pub disk_space: DiskSpaceOracle,
     pub summary: RunSummary,
+    shards: u16,
     /// By shard: the worst crash since its queues' ends were last compared.
     unchecked_crash_by_shard: Vec<Option<CrashKind>>,
     /// Messages sent before the last crash.
@@ -96,6 +96,7 @@ impl Oracle {
             messages: MessageJournal::new(id_prefix),
             pops: PopOracle::new(plan.pop_attempts),
             transactions: TransactionJournal::new(forgets),
+            shards: plan.shards,
             unchecked_crash_by_shard: vec![None; usize::from(plan.shards)],
             is_finalized: plan.config.format == ringmq_core::DataFormat::NEWEST,
             ..Oracle::default()
@@ -104,8 +105,7 @@ impl Oracle {
 
     /// Records that a request has reached its shard.
     pub fn record_request(&mut self, pending: &mut TrackedRequest, when: EventTime) {
-        pending.delivered_us = when.at_us;
-        pending.delivered_event = when.event_number;
+        pending.delivered = when;
         match &pending.intent {
             RequestIntent::Commit { group, entries, .. } => {
                 entries.iter().for_each(|entry| self.groups.record_commit_request(*group, entry));
@@ -165,50 +165,37 @@ impl Oracle {
         }
         let summary = &mut self.summary;
         match (&pending.intent, response) {
-            (
-                RequestIntent::Produce { queue, first, count },
-                ParsedResponse::Produced { base_offset: base, records, position },
-            ) => {
+            (RequestIntent::Produce { queue, first, count }, ParsedResponse::Produced(ack)) => {
                 self.disk_space.record_stored(pending.shard);
-                if *base != NO_OFFSET {
-                    let end = base + u64::from(*records);
+                if ack.base_offset != NO_OFFSET {
+                    let end = ack.base_offset + u64::from(ack.records);
                     self.liveness.mark_acknowledged(*queue, end, when.event_number);
                     if (*first..first + count).any(|m| self.messages.is_sync(m)) {
                         self.liveness.mark_readable(*queue, end, when.at_us);
                     }
                 }
                 let sent = *first..first + count;
-                let ack = ProduceAck { base_offset: *base, records: *records, position: *position };
-                self.messages.check_ack(sent, ack, when.at_us, disk, summary)
+                self.messages.check_ack(sent, *ack, when.at_us, disk, summary)
             }
             (
                 RequestIntent::IdempotentProduce { queue, first, count, .. },
-                ParsedResponse::Produced { base_offset: base, records, position },
+                ParsedResponse::Produced(ack),
             ) => {
-                let end = base + u64::from(*records);
+                let end = ack.base_offset + u64::from(ack.records);
                 self.liveness.mark_acknowledged(*queue, end, when.event_number);
                 if self.messages.is_sync(*first) {
                     self.liveness.mark_readable(*queue, end, when.at_us);
                 }
                 let sent = *first..first + count;
-                let ack = ProduceAck { base_offset: *base, records: *records, position: *position };
-                self.messages.check_idempotent_ack(sent, ack, when.at_us, disk, summary)
+                self.messages.check_idempotent_ack(sent, *ack, when.at_us, disk, summary)
             }
             (RequestIntent::Recall { index }, _) => {
                 summary.recalled += 1;
                 self.messages.check_recalled(*index)
             }
-            (
-                RequestIntent::SendHalfMessage { index, queue },
-                ParsedResponse::Produced { base_offset: base, records, position },
-            ) => self.check_half_ack(
-                pending,
-                *index,
-                *queue,
-                ProduceAck { base_offset: *base, records: *records, position: *position },
-                when.event_number,
-                disk,
-            ),
+            (RequestIntent::SendHalfMessage { index, queue }, ParsedResponse::Produced(ack)) => {
+                self.check_half_ack(pending, *index, *queue, *ack, when.event_number, disk)
+            }
             (
                 RequestIntent::EndTransaction { transaction, following: named, .. },
                 ParsedResponse::TransactionResolved { committed, offset, following },
@@ -264,9 +251,14 @@ impl Oracle {
             (
                 RequestIntent::Commit { group, member, entries },
                 ParsedResponse::Committed(results),
-            ) => {
-                self.check_commits(*group, *member, entries, results, pending.delivered_event, when)
-            }
+            ) => self.check_commits(
+                *group,
+                *member,
+                entries,
+                results,
+                pending.delivered.event_number,
+                when,
+            ),
             (
                 RequestIntent::SendBack { group, queue, generation, offset, message_id },
                 ParsedResponse::Retried { dead_lettered, deliver_ms },
@@ -308,10 +300,7 @@ impl Oracle {
                 self.liveness.check_end_covers_acks(pending, *queue, *end)
             }),
             (RequestIntent::Pop(pop), ParsedResponse::Popped(popped)) => {
-                let delivered = EventTime {
-                    at_us: pending.delivered_us,
-                    event_number: pending.delivered_event,
-                };
+                let delivered = pending.delivered;
                 for (one, record) in popped {
                     self.messages.check_received(record, disk)?;
                     self.check_matches_filter(pop.filter, record)?;
@@ -325,7 +314,7 @@ impl Oracle {
                 Ok(())
             }
             (RequestIntent::Ack { group, receipts }, ParsedResponse::Acked(statuses)) => {
-                let delivered = pending.delivered_event;
+                let delivered = pending.delivered.event_number;
                 let acked = self.pops.check_acks(*group, receipts, statuses, delivered, when)?;
                 self.summary.acked += acked;
                 Ok(())
@@ -334,10 +323,7 @@ impl Oracle {
                 RequestIntent::ChangeInvisible { group, receipts, ms, .. },
                 ParsedResponse::InvisibleChanged(results),
             ) => {
-                let delivered = EventTime {
-                    at_us: pending.delivered_us,
-                    event_number: pending.delivered_event,
-                };
+                let delivered = pending.delivered;
                 self.pops.check_change_invisible_response(
                     *group,
                     receipts,
@@ -428,7 +414,7 @@ impl Oracle {
     /// Whether corruption may have removed the end of a queue that is not audited: one of a group's
     /// own topics.
     fn may_have_corrupt_queue_tail(&self, queue: QueueKey) -> bool {
-        let shard = shard_of_queue(queue.0, queue.1, self.unchecked_crash_by_shard.len() as u16);
+        let shard = shard_of_queue(queue.0, queue.1, self.shards);
         self.retries.has_corruption(shard) && !self.topics.is_known(queue.0)
     }
 
@@ -446,7 +432,7 @@ impl Oracle {
             return Ok(());
         }
         self.pops.check_dead_lettering((group, queue, end), now_us)?;
-        let shard = shard_of_queue(queue.0, queue.1, self.unchecked_crash_by_shard.len() as u16);
+        let shard = shard_of_queue(queue.0, queue.1, self.shards);
         for offset in self.pops.undelivered_offsets(group, queue, end) {
             let is_filtered_out =
                 filter.is_some_and(|filter| self.messages.may_be_skipped(queue, offset, &filter));
@@ -547,11 +533,7 @@ impl Oracle {
         if to < from {
             return violation(format!("{requested:?}: corrupt, to continue at {to}"));
         }
-        let shard = shard_of_queue(
-            fetched.queue.0,
-            fetched.queue.1,
-            self.unchecked_crash_by_shard.len() as u16,
-        );
+        let shard = shard_of_queue(fetched.queue.0, fetched.queue.1, self.shards);
         let mut found = false;
         for offset in from..to.max(from + 1) {
             let filtered = requested.filter.is_some_and(|w| {

@@ -10,10 +10,9 @@
 //! Half messages are durable when they are acknowledged, whatever flush mode they ask for: the
 //! number of one lost in a power failure could be reused.
 
-use super::messages::ProduceAck;
 use super::{EventTime, Oracle, TrackedRequest};
 use crate::disk::SimDisk;
-use crate::protocol::{ListedTransaction, QueueKey, ReceivedRecord};
+use crate::protocol::{ListedTransaction, ProduceAck, QueueKey, ReceivedRecord};
 use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::record::NO_OFFSET;
@@ -73,7 +72,7 @@ impl TransactionJournal {
 
 impl Oracle {
     fn stored_id(&self, number: u64) -> StoredId {
-        StoredId::from_number(number, self.unchecked_crash_by_shard.len() as u16)
+        StoredId::from_number(number, self.shards)
     }
 
     /// Checks and records the acknowledgement of a half message.
@@ -97,12 +96,7 @@ impl Oracle {
         }
         self.summary.transactions += 1;
         let id = StoredId { shard: pending.shard, position };
-        self.register_transaction(
-            id.to_number(self.unchecked_crash_by_shard.len() as u16),
-            index,
-            queue,
-            event,
-        )
+        self.register_transaction(id.to_number(self.shards), index, queue, event)
     }
 
     /// Records a reported transaction number, which must always name the same half message.
@@ -229,12 +223,12 @@ impl Oracle {
         });
         for (number, one) in all {
             let is_listed = open.iter().any(|listed| listed.number == *number);
-            let is_open =
-                one.first_reported_event < pending.delivered_event && !one.is_resolve_requested;
+            let is_open = one.first_reported_event < pending.delivered.event_number
+                && !one.is_resolve_requested;
             if is_open && !is_listed && self.topics.must_serve(one.queue.0) {
                 return violation(format!("transaction {number} is open, and not listed: {one:?}"));
             }
-            let is_over = matches!(one.resolved_event_and_committed, Some((event, Some(_))) if event < pending.delivered_event);
+            let is_over = matches!(one.resolved_event_and_committed, Some((event, Some(_))) if event < pending.delivered.event_number);
             if is_over && is_listed {
                 return violation(format!("transaction {number} is over, and listed: {one:?}"));
             }

@@ -1,7 +1,7 @@
 //! Planted bugs in the deduplication of idempotent producers.
 
 use super::{RuntimeBug, RuntimeBugInjector};
-use crate::protocol::{ParsedResponse, QueueKey, RequestIntent, SimRequest, sequences};
+use crate::protocol::{ParsedResponse, ProduceAck, QueueKey, RequestIntent, SimRequest, sequences};
 use ringmq_schema::frame;
 use ringmq_schema::record::{self, UNIT_HEADER_BYTES};
 use std::collections::BTreeMap;
@@ -55,9 +55,9 @@ impl RuntimeBugInjector {
             return None;
         };
         let (.., id) = sequences::read_producer_sequence(request_records(&request.bytes))?;
-        let (base, position) = *self.batches.locations.get(&id)?;
-        let triggers = self.triggers(RuntimeBug::RepeatAnsweredEarly, 1);
-        triggers.then_some(ParsedResponse::Produced { base_offset: base, records: count, position })
+        let (base_offset, position) = *self.batches.locations.get(&id)?;
+        let ack = ProduceAck { base_offset, records: count, position };
+        self.triggers(RuntimeBug::RepeatAnsweredEarly, 1).then_some(ParsedResponse::Produced(ack))
     }
 }
 

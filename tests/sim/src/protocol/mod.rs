@@ -234,6 +234,17 @@ pub struct ReceivedRecord {
     pub is_corrupt: bool,
 }
 
+/// The broker's acknowledgement of a batch.
+#[derive(Debug, Clone, Copy)]
+pub struct ProduceAck {
+    /// Offset of the first message, or `NO_OFFSET` if it is delayed.
+    pub base_offset: u64,
+    /// Number of messages stored.
+    pub records: u32,
+    /// Log position of the first message.
+    pub position: u64,
+}
+
 /// One queue of a fetch response.
 #[derive(Debug, Clone)]
 pub struct QueueFetchResult {
@@ -283,11 +294,7 @@ pub enum ParsedResponse {
         maybe_stored: bool,
     },
     Done,
-    Produced {
-        base_offset: u64,
-        records: u32,
-        position: u64,
-    },
+    Produced(ProduceAck),
     Fetched(Vec<QueueFetchResult>),
     Committed(Vec<(QueueKey, Status)>),
     Offsets(Vec<ReportedOffsets>),

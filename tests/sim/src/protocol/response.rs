@@ -1,8 +1,8 @@
 //! Parses responses. Each must verify, match its request, and contain only complete records.
 
 use super::{
-    ParsedResponse, PoppedEntry, QueueFetchResult, QueueKey, ReceivedRecord, ReportedOffsets,
-    ReportedTopic, RequestIntent, transactions,
+    ParsedResponse, PoppedEntry, ProduceAck, QueueFetchResult, QueueKey, ReceivedRecord,
+    ReportedOffsets, ReportedTopic, RequestIntent, transactions,
 };
 use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
@@ -66,9 +66,11 @@ pub fn parse_response(frame: &Frame<'_>, intent: &RequestIntent) -> CheckResult<
         | RequestIntent::PutCompactedKey { .. }
         | RequestIntent::CorruptProduce { .. } => {
             let response = table!(produce::ProduceAnswer, frame);
-            let base = response.base_offset();
-            let records = response.records();
-            ParsedResponse::Produced { base_offset: base, records, position: response.position() }
+            ParsedResponse::Produced(ProduceAck {
+                base_offset: response.base_offset(),
+                records: response.records(),
+                position: response.position(),
+            })
         }
         RequestIntent::Fetch { .. } | RequestIntent::FetchCompacted => parse_fetch(frame)?,
         RequestIntent::Commit { .. } | RequestIntent::ResetOffset { .. } => {

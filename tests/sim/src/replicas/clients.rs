@@ -225,12 +225,10 @@ impl ReplicaSimulation {
             return self.handle_operator_response(broker, intent, response);
         }
         match (intent, response) {
-            (
-                RequestIntent::Produce { queue, first, .. },
-                ParsedResponse::Produced { base_offset: base, records, position },
-            ) => {
+            (RequestIntent::Produce { queue, first, .. }, ParsedResponse::Produced(ack)) => {
                 let status = send_status(&frame);
-                self.check_ack(broker, queue, base, first..first + records, position, status)
+                let sent = first..first + ack.records;
+                self.check_ack(broker, queue, ack.base_offset, sent, ack.position, status)
             }
             (
                 RequestIntent::Fetch { targets: wanted, .. },

@@ -344,7 +344,7 @@ impl SingleBrokerSimulation {
         };
         let mut response = parse_response(&frame, &pending.intent)?;
         // For a producer, this status is a failure. Only a disk that limps may cause it.
-        if matches!(response, ParsedResponse::Produced { .. })
+        if matches!(response, ParsedResponse::Produced(_))
             && self.incarnation_plan.limp.is_some()
             && send_status(&frame) == SendStatus::FlushDiskTimeout
         {

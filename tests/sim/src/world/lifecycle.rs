@@ -195,7 +195,7 @@ impl SingleBrokerSimulation {
     fn outstanding_requests(&self, last: u64) -> impl Iterator<Item = &TrackedRequest> {
         let waits = move |pending: &&TrackedRequest| {
             let link = self.connections.get(&pending.connection);
-            pending.delivered_event > 0 && link.is_some_and(|link| link.open)
+            pending.delivered.event_number > 0 && link.is_some_and(|link| link.open)
         };
         self.pending.range(..=last).map(|(_, pending)| pending).filter(waits)
     }

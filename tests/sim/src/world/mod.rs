@@ -395,8 +395,7 @@ impl SingleBrokerSimulation {
             one_way: request.one_way,
             intent: request.intent.clone(),
             wait_ms: request.wait_ms,
-            delivered_event: 0,
-            delivered_us: 0,
+            delivered: EventTime::default(),
             min_committed_at_delivery: Vec::new(),
             watermarks_at_response_start: None,
         };

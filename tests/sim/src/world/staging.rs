@@ -71,21 +71,19 @@ impl SingleBrokerSimulation {
         send: &TrackedRequest,
         response: &ParsedResponse,
     ) {
-        let (
-            RequestIntent::Produce { queue, .. },
-            ParsedResponse::Produced { base_offset: base, position, .. },
-        ) = (&send.intent, response)
+        let (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced(ack)) =
+            (&send.intent, response)
         else {
             return;
         };
         let waits = |fetch: &TrackedRequest| {
-            (1..send.delivered_event).contains(&fetch.delivered_event)
+            (1..send.delivered.event_number).contains(&fetch.delivered.event_number)
                 && matches!(&fetch.intent, RequestIntent::Fetch { targets: wanted, reads_unflushed: false, .. }
-                    if wanted.iter().any(|it| it.queue == *queue && it.offset == *base))
+                    if wanted.iter().any(|it| it.queue == *queue && it.offset == ack.base_offset))
         };
-        if *base != NO_OFFSET && self.pending.values().any(waits) {
+        if ack.base_offset != NO_OFFSET && self.pending.values().any(waits) {
             self.shards[usize::from(send.shard)].staging.position_awaited_by_fetch =
-                Some(*position);
+                Some(ack.position);
         }
     }
 

@@ -262,7 +262,7 @@ impl BrokerWithConsumers {
         let intent = RequestIntent::Produce { queue, first: 0, count };
         let request = self.requests.produce(0, false, queue, count, Flush::Sync.0, &run, intent);
         match call(&mut self.broker, request)? {
-            ParsedResponse::Produced { .. } => Ok(()),
+            ParsedResponse::Produced(_) => Ok(()),
             other => violation(format!("a producer is not served: {other:?}")),
         }
     }
