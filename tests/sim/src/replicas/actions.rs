@@ -80,7 +80,7 @@ impl ReplicaSimulation {
             }
             HostAction::Other(Action::Stage(unit)) => {
                 self.trace(|| format!("broker {broker} stages {}", unit.position));
-                self.staged_units += 1;
+                self.summary.staged_units += 1;
                 self.schedule_within(broker, 3, BrokerEvent::StagingRingDone);
                 self.brokers[broker].host.disk.stage(&unit, StagingOutcome::SucceedsAfterUs(2))?;
             }

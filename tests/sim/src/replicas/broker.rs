@@ -333,11 +333,11 @@ impl ReplicaSimulation {
             let mut slaves =
                 self.brokers.iter().filter_map(|it| it.master_link.and(it.host.core.as_ref()));
             let is_overtaken = slaves.any(|slave| slave.metrics().flushed > written);
-            self.masters_behind_slave[usize::from(self.elections.is_some())] +=
+            self.summary.masters_behind_slave[usize::from(self.elections.is_some())] +=
                 u64::from(is_overtaken);
         }
         let replica = &mut self.brokers[broker];
-        self.read_ahead_bytes +=
+        self.summary.read_ahead_bytes +=
             replica.host.core.as_ref().map_or(0, |it| it.metrics().read_ahead_bytes);
         replica.handover = None;
         replica.max_acked_position = 0;

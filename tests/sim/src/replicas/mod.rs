@@ -161,7 +161,6 @@ pub struct ReplicaSimulation {
     /// Only in runs whose disks limp.
     limp_random: Option<SeededRng>,
     handovers: u64,
-    promotions_in_place: u64,
     clients: Vec<ReplicaSetClient>,
     /// Topic ids by name.
     topics: BTreeMap<String, u32>,
@@ -173,10 +172,8 @@ pub struct ReplicaSimulation {
     is_producing: bool,
     requests: RequestBuilder,
     oracle: ReplicationOracle,
-    excused: ExcuseCounts,
-    staged_units: u64,
-    read_ahead_bytes: u64,
-    masters_behind_slave: [u64; 2],
+    /// The counters that no other field has.
+    summary: ReplicaRunSummary,
     planted: ReplicationBugInjector,
     bit_rot: BitRotInjector,
     delayed: DelayedMessageOracle,
@@ -265,7 +262,6 @@ impl ReplicaSimulation {
             slow_slave: None,
             limp_random: None,
             handovers: 0,
-            promotions_in_place: 0,
             clients: (0..plan.producers
                 + 3
                 + usize::from(has_mixed_workload)
@@ -280,10 +276,7 @@ impl ReplicaSimulation {
             is_producing: true,
             requests: RequestBuilder::default(),
             oracle: ReplicationOracle::default(),
-            excused: ExcuseCounts::default(),
-            staged_units: 0,
-            read_ahead_bytes: 0,
-            masters_behind_slave: [0; 2],
+            summary: ReplicaRunSummary::default(),
             planted: ReplicationBugInjector::new(bug, random.fork()),
             bit_rot: BitRotInjector::new(has_bit_rot, log_id),
             delayed: DelayedMessageOracle::default(),
@@ -319,46 +312,38 @@ impl ReplicaSimulation {
         if self.elections.is_some() {
             self.events.schedule(1, ReplicaSimEvent::PollController);
         }
-        let mut count = 0;
-        self.run_until(self.plan.fault_phase_us, &mut count, |_| None)?;
+        self.run_until(self.plan.fault_phase_us, |_| None)?;
         self.trace(|| "the trouble is over".to_owned());
         self.partitioned_until_us.clear();
         self.slow_slave = None;
         self.brokers.iter_mut().for_each(|broker| broker.actions_until_crash = None);
-        self.run_until(self.now_us + 1_000_000, &mut count, |_| None)?;
+        self.run_until(self.now_us + 1_000_000, |_| None)?;
         self.is_producing = false;
         let end_us = self.now_us + SETTLE_TIMEOUT_US;
-        self.run_until(end_us, &mut count, |world| Some(world.unsettled_reason()))?;
+        self.run_until(end_us, |world| Some(world.unsettled_reason()))?;
         self.check_logs()?;
         self.rewind_consumer();
         let end_us = self.now_us + SETTLE_TIMEOUT_US;
-        self.run_until(end_us, &mut count, |world| {
+        self.run_until(end_us, |world| {
             Some(world.first_unconsumed().or_else(|| world.first_undelivered_delayed()))
         })?;
         let (acknowledged, seen) = self.oracle.acked_and_consumed_counts();
-        let lives = self.incarnations;
-        let links = self.next_link;
         self.count_expired_unread();
-        let rotten = self.bit_rot.corrupted_units();
-        let governed = u64::from(self.elections.is_some());
-        let elected = self.elections.as_ref().map_or(0, SimControlPlane::completed_elections);
         Ok(ReplicaRunSummary {
-            events: count,
-            broker_starts: lives,
-            links,
+            broker_starts: self.incarnations,
+            links: self.next_link,
             acknowledged,
             seen,
-            excused: self.excused,
-            staged_units: self.staged_units,
-            read_ahead_bytes: self.read_ahead_bytes,
-            masters_behind_slave: self.masters_behind_slave,
-            corrupted_units: rotten,
+            corrupted_units: self.bit_rot.corrupted_units(),
             repaired_at_start: self.bit_rot.repaired_at_start,
             delayed_deliveries: self.delayed.delivered_count(),
-            runs_with_controller: governed,
-            masters_elected: elected,
+            runs_with_controller: u64::from(self.elections.is_some()),
+            masters_elected: self
+                .elections
+                .as_ref()
+                .map_or(0, SimControlPlane::completed_elections),
             handovers: self.handovers,
-            promotions_in_place: self.promotions_in_place,
+            ..self.summary
         })
     }
 
@@ -367,17 +352,16 @@ impl ReplicaSimulation {
     fn run_until(
         &mut self,
         end_us: u64,
-        count: &mut u64,
         pending: impl Fn(&mut ReplicaSimulation) -> Option<Option<String>>,
     ) -> CheckResult {
         while let Some((at_us, event)) = self.events.pop_until(end_us) {
             self.now_us = at_us.max(self.now_us);
-            *count += 1;
-            if *count > EVENTS_MAX {
+            self.summary.events += 1;
+            if self.summary.events > EVENTS_MAX {
                 return violation("the world does not come to rest");
             }
             self.handle_event(event)?;
-            if count.is_multiple_of(64) && pending(self) == Some(None) {
+            if self.summary.events.is_multiple_of(64) && pending(self) == Some(None) {
                 return Ok(());
             }
         }

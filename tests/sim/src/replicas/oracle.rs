@@ -206,7 +206,7 @@ impl ReplicaSimulation {
             .acked_by_position
             .values()
             .filter(|it| oracle.consumed_number_and_position(it.queue, it.offset).is_none());
-        self.excused.add(SafetyException::Retention, unseen.count() as u64);
+        self.summary.excused.add(SafetyException::Retention, unseen.count() as u64);
     }
 
     /// The in-sync slaves of a master, according to the controller or else to the master.
@@ -487,7 +487,7 @@ impl ReplicaSimulation {
                      sync: {is_everywhere}, below the watermark: {is_below}, seen: {is_seen})"
                 ));
             }
-            exception.into_iter().for_each(|exception| self.excused.add(exception, 1));
+            exception.into_iter().for_each(|exception| self.summary.excused.add(exception, 1));
             lost.push((number, at));
         }
         for (number, at) in lost {

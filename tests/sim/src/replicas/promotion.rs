@@ -50,7 +50,7 @@ impl ReplicaSimulation {
         if let Some(difference) = promoted.describe_table_difference(replayed) {
             return violation(format!("broker {broker} is promoted with {difference}"));
         }
-        self.promotions_in_place +=
+        self.summary.promotions_in_place +=
             u64::from(promoted.metrics().replayed < replayed.metrics().replayed);
         Ok(())
     }
