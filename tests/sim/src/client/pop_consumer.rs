@@ -224,9 +224,7 @@ impl SimPopConsumer {
                     if let Some(nonce) =
                         before.filter(|_| self.stale_receipts.len() < MAX_STALE_RECEIPTS)
                     {
-                        let queue = one.queue;
-                        let offset = one.offset;
-                        self.stale_receipts.push(SimReceipt { queue, offset, nonce });
+                        self.stale_receipts.push(SimReceipt { nonce, ..one.receipt() });
                     }
                 }
             }

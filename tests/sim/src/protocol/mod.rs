@@ -69,6 +69,13 @@ pub struct PoppedEntry {
     pub attempt: u16,
 }
 
+impl PoppedEntry {
+    /// The receipt of this delivery.
+    pub fn receipt(&self) -> SimReceipt {
+        SimReceipt { queue: self.queue, offset: self.offset, nonce: self.nonce }
+    }
+}
+
 /// What a request is for: kept until its response comes, for the client and the oracle.
 #[derive(Debug, Clone)]
 pub enum RequestIntent {

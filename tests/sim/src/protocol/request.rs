@@ -412,15 +412,18 @@ impl RequestBuilder {
 
     /// Builds a `Pop` request. A new group starts at the first message.
     pub fn pop(&mut self, shard: u16, pop: PopParams) -> SimRequest {
+        self.pop_with_sql(shard, pop, pop.filter.and_then(|filter| filter.sql()).as_deref())
+    }
+
+    /// Like [`RequestBuilder::pop`], with an expression that no [`SimFilter`] describes.
+    pub fn pop_with_sql(&mut self, shard: u16, pop: PopParams, sql: Option<&str>) -> SimRequest {
         let mut request = self.table_request(Opcode::Pop, shard, RequestIntent::Pop(pop), |fbb| {
             let PopParams { group, topic, max_records, max_bytes, invisible_ms, wait_ms, .. } = pop;
-            let mut tags = None;
-            let mut sql = None;
-            match pop.filter {
-                Some(SimFilter::Tag(tag)) => tags = Some(fbb.create_vector(&[tag])),
-                Some(filter) => sql = filter.sql().map(|text| fbb.create_string(&text)),
-                None => {}
-            }
+            let tags = match pop.filter {
+                Some(SimFilter::Tag(tag)) => Some(fbb.create_vector(&[tag])),
+                _ => None,
+            };
+            let sql = sql.map(|text| fbb.create_string(text));
             let args = wire_pop::PopArgs {
                 group,
                 topic,

@@ -89,12 +89,7 @@ impl ReplicaSimulation {
             ));
         }
         self.pop_consumer.seen_nonces.extend(nonces);
-        let receipt = |one: &PoppedEntry| SimReceipt {
-            queue: one.queue,
-            offset: one.offset,
-            nonce: one.nonce,
-        };
-        self.pop_consumer.receipts_to_ack = messages.iter().map(receipt).collect();
+        self.pop_consumer.receipts_to_ack = messages.iter().map(PoppedEntry::receipt).collect();
         let mut replicas = self.in_sync_slaves(master);
         replicas.push(master);
         for record in records {

@@ -13,7 +13,6 @@ use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterA
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::pop::{Pop, PopArgs};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Copy)]
@@ -92,36 +91,17 @@ impl FilteringConsumer {
                 })
             }
             ConsumeMode::Pop { group, keeps } => {
-                let max_bytes = 64 << 10;
-                let invisible_ms = INVISIBLE_MS_MIN;
                 let pop = PopParams {
                     group,
                     topic,
                     max_records,
-                    max_bytes,
-                    invisible_ms,
+                    max_bytes: 64 << 10,
+                    invisible_ms: INVISIBLE_MS_MIN,
                     wait_ms,
                     filter: None,
                     keeps_unmatched: keeps,
                 };
-                requests.table_request(Opcode::Pop, 0, RequestIntent::Pop(pop), |fbb| {
-                    let sql = Some(fbb.create_string(self.selector.sql()));
-                    let from_first =
-                        PopArgs { start: -1, keep_unwanted: keeps, ..PopArgs::default() };
-                    Pop::create(
-                        fbb,
-                        &PopArgs {
-                            group,
-                            topic,
-                            max_records,
-                            max_bytes,
-                            invisible_ms,
-                            wait_ms,
-                            sql,
-                            ..from_first
-                        },
-                    )
-                })
+                requests.pop_with_sql(0, pop, Some(self.selector.sql()))
             }
         };
         self.request_and_deploy_index = Some((request.intent, journal.latest_deploy()));
@@ -174,11 +154,7 @@ impl FilteringConsumer {
                     if !(bug == Some(FunctionBug::MarksSurviveDeploy) && keeps && is_marked) {
                         self.deploy_index_by_received.insert(message, since);
                     }
-                    receipts.push(SimReceipt {
-                        queue: one.queue,
-                        offset: one.offset,
-                        nonce: one.nonce,
-                    });
+                    receipts.push(one.receipt());
                 }
                 Ok((!receipts.is_empty()).then_some((group, receipts)))
             }

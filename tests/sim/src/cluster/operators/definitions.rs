@@ -52,7 +52,7 @@ impl OperatorSimulation {
         let name = object.to_string();
         let masters = self.online_masters();
         let change = self.new_change_stamp();
-        let deleted = match object {
+        match object {
             MetadataObject::Topic(topic) => {
                 let masters = self.route(topic)?.masters;
                 self.broadcast_change(&masters, Opcode::DeleteTopic, Status::UnknownTopic, |fbb| {
@@ -76,9 +76,8 @@ impl OperatorSimulation {
                     access::ChangeAccess::create(fbb, &args)
                 })
             }
-            MetadataObject::Function => return self.deploy_or_delete_function(None),
-        };
-        deleted.map(drop)
+            MetadataObject::Function => self.deploy_or_delete_function(None),
+        }
     }
 
     fn create_topic(&mut self, topic: HistoryTopic, fields: &FieldValues) -> StepResult {
@@ -126,10 +125,9 @@ impl OperatorSimulation {
         let fields = self.bug_injector.fields_to_alter(fields, present, self.clock.now().wall_ms);
         masters.retain(|at| only_on.is_none_or(|only| only == *at));
         let change = only_on.is_none().then(|| self.new_change_stamp());
-        let altered = self.broadcast_change(&masters, Opcode::AlterTopic, Status::Ok, |fbb| {
+        self.broadcast_change(&masters, Opcode::AlterTopic, Status::Ok, |fbb| {
             topic_request(fbb, topic, &fields, change, false, false)
-        });
-        altered.map(drop)
+        })
     }
 
     fn change_group(
@@ -153,23 +151,21 @@ impl OperatorSimulation {
             ..defaults
         };
         // `AlterGroup` has the same table.
-        let changed =
-            self.broadcast_change(&self.online_masters(), opcode, Status::UnknownGroup, |fbb| {
-                let name = Some(fbb.create_string(&group.to_string()));
-                let settings = Some(admin::GroupSettings::create(fbb, &args));
-                admin::CreateGroup::create(
-                    fbb,
-                    &admin::CreateGroupArgs { name, settings, declares: false },
-                )
-            });
-        changed.map(drop)
+        self.broadcast_change(&self.online_masters(), opcode, Status::UnknownGroup, |fbb| {
+            let name = Some(fbb.create_string(&group.to_string()));
+            let settings = Some(admin::GroupSettings::create(fbb, &args));
+            admin::CreateGroup::create(
+                fbb,
+                &admin::CreateGroupArgs { name, settings, declares: false },
+            )
+        })
     }
 
     /// The version of a module is the length of its padding. Without one, the function is deleted.
     fn deploy_or_delete_function(&mut self, version: Option<u64>) -> StepResult {
         let wasm = version.map(|it| filter_wasm(false, it as usize));
         let change = self.new_change_stamp();
-        let changed = self.broadcast_change(
+        self.broadcast_change(
             &self.online_masters(),
             Opcode::ChangeFunction,
             Status::NotFound,
@@ -183,8 +179,7 @@ impl OperatorSimulation {
                 };
                 function::ChangeFunction::create(fbb, &args)
             },
-        );
-        changed.map(drop)
+        )
     }
 
     fn change_user(
@@ -194,52 +189,45 @@ impl OperatorSimulation {
         fields: &[(ObjectField, u64)],
     ) -> StepResult {
         let change = self.new_change_stamp();
-        let changed = self.broadcast_change(
-            &self.online_masters(),
-            Opcode::ChangeAccess,
-            Status::Ok,
-            |fbb| {
-                let mut args = access::ChangeAccessArgs { creates, change, ..Default::default() };
-                if let [(ObjectField::AccessKey(number), value)] = fields {
-                    args.keyed = Some(fbb.create_string(name));
-                    let name = Some(fbb.create_string(&format!("access-key-{number}")));
-                    let secret = Some(fbb.create_vector(&[7_u8; 48]));
-                    let key =
-                        access::AccessKey::create(fbb, &access::AccessKeyArgs { name, secret });
-                    if *value == 0 {
-                        args.dropped_key = name
-                    } else {
-                        args.access_key = Some(key)
-                    }
-                    return access::ChangeAccess::create(fbb, &args);
+        self.broadcast_change(&self.online_masters(), Opcode::ChangeAccess, Status::Ok, |fbb| {
+            let mut args = access::ChangeAccessArgs { creates, change, ..Default::default() };
+            if let [(ObjectField::AccessKey(number), value)] = fields {
+                args.keyed = Some(fbb.create_string(name));
+                let name = Some(fbb.create_string(&format!("access-key-{number}")));
+                let secret = Some(fbb.create_vector(&[7_u8; 48]));
+                let key = access::AccessKey::create(fbb, &access::AccessKeyArgs { name, secret });
+                if *value == 0 {
+                    args.dropped_key = name
+                } else {
+                    args.access_key = Some(key)
                 }
-                if let [(ObjectField::Acl(number), value)] = fields {
-                    let rule = access::RuleArgs {
-                        deny: true,
-                        resource: access::Resource::Topic,
-                        name: Some(fbb.create_string(&format!("denied-{number}"))),
-                        actions: 1,
-                        ..Default::default()
-                    };
-                    let rule = access::Rule::create(fbb, &rule);
-                    let rules = Some(fbb.create_vector(&[rule]));
-                    if *value == 0 { args.removed_rules = rules } else { args.added_rules = rules }
-                }
-                let named = FieldSet::default()
-                    .with(
-                        field_ids::user::CONNECTIONS,
-                        field_value(fields, ObjectField::MaxConnections).is_some(),
-                    )
-                    .with(
-                        field_ids::user::TOPICS,
-                        field_value(fields, ObjectField::MaxTopics).is_some(),
-                    );
-                args.named = (!creates).then_some(named.0);
-                args.user = Some(user_table(fbb, name, creates, fields));
-                access::ChangeAccess::create(fbb, &args)
-            },
-        );
-        changed.map(drop)
+                return access::ChangeAccess::create(fbb, &args);
+            }
+            if let [(ObjectField::Acl(number), value)] = fields {
+                let rule = access::RuleArgs {
+                    deny: true,
+                    resource: access::Resource::Topic,
+                    name: Some(fbb.create_string(&format!("denied-{number}"))),
+                    actions: 1,
+                    ..Default::default()
+                };
+                let rule = access::Rule::create(fbb, &rule);
+                let rules = Some(fbb.create_vector(&[rule]));
+                if *value == 0 { args.removed_rules = rules } else { args.added_rules = rules }
+            }
+            let named = FieldSet::default()
+                .with(
+                    field_ids::user::CONNECTIONS,
+                    field_value(fields, ObjectField::MaxConnections).is_some(),
+                )
+                .with(
+                    field_ids::user::TOPICS,
+                    field_value(fields, ObjectField::MaxTopics).is_some(),
+                );
+            args.named = (!creates).then_some(named.0);
+            args.user = Some(user_table(fbb, name, creates, fields));
+            access::ChangeAccess::create(fbb, &args)
+        })
     }
 }
 

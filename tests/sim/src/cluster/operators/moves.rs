@@ -51,7 +51,7 @@ impl OperatorSimulation {
             Some((node.name.clone(), node.topics.get(&topic.to_string())?.settings.write_queues))
         });
         let layout = TopicLayout::new(counts.collect()).or_else(|error| fail(error.to_string()))?;
-        let sent = self.broadcast_change(brokers, Opcode::AlterTopic, Status::Ok, |fbb| {
+        self.broadcast_change(brokers, Opcode::AlterTopic, Status::Ok, |fbb| {
             let args = admin::TopicArgs {
                 name: Some(fbb.create_string(&topic.to_string())),
                 layout: Some(fbb.create_vector(&layout.to_bytes())),
@@ -59,8 +59,7 @@ impl OperatorSimulation {
             };
             let topic = Some(admin::Topic::create(fbb, &args));
             admin::AlterTopic::create(fbb, &admin::AlterTopicArgs { topic })
-        });
-        sent.map(drop)
+        })
     }
 
     pub(super) fn grow_topic(

@@ -68,24 +68,20 @@ impl OperatorSimulation {
         self.call(to, &request)
     }
 
-    /// Sends a change to these brokers, and returns those that applied it. The status `tolerated`
-    /// is an error only if none did.
+    /// Sends a change to these brokers. The status `tolerated` is an error only if none applied it.
     pub(super) fn broadcast_change<T>(
         &mut self,
         brokers: &[usize],
         opcode: Opcode,
         tolerated: Status,
         build: impl Fn(&mut TableBuilder) -> WIPOffset<T>,
-    ) -> StepResult<Vec<usize>> {
+    ) -> StepResult {
         let done = self.request_each(brokers, opcode, tolerated, build)?;
-        if done.is_empty() {
-            fail(format!("no broker has done it ({tolerated})"))
-        } else {
-            Ok(done)
-        }
+        if done.is_empty() { fail(format!("no broker has done it ({tolerated})")) } else { Ok(()) }
     }
 
     /// Like `broadcast_change`, but also succeeds if every broker responds with `tolerated`.
+    /// Returns those that applied the change.
     pub(super) fn request_each<T>(
         &mut self,
         brokers: &[usize],

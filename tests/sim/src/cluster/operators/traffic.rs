@@ -359,7 +359,7 @@ impl OperatorSimulation {
         if self.route_with_queues(topic)?.has_offline_brokers {
             return fail("a broker of the topic is offline");
         }
-        let deleted = self.broadcast_change(
+        self.broadcast_change(
             &self.online_masters(),
             Opcode::DeleteOffsets,
             Status::UnknownGroup,
@@ -368,8 +368,7 @@ impl OperatorSimulation {
                 let topic = Some(fbb.create_string(&topic.to_string()));
                 admin::DeleteOffsets::create(fbb, &admin::DeleteOffsetsArgs { group, topic })
             },
-        );
-        deleted.map(drop)
+        )
     }
 
     pub(super) fn purge(&mut self, topic: HistoryTopic) -> StepResult {
