@@ -1,8 +1,8 @@
 //! A replica set with a learner in the simulated world.
 
-use crate::seeds::run_seeds;
+use crate::seeds::assert_clean;
 use ringmq_sim::replicas::{LearnerBug, run_with_learner};
-use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
+use ringmq_test_support::extent::seeds_or;
 use ringmq_test_support::settings::SeedSettings;
 
 /// Seeds that once found a bug.
@@ -12,20 +12,9 @@ const REGRESSION_SEEDS: &[u64] = &[
 
 #[test]
 fn a_learner_changes_nothing_and_its_promotion_has_all_before_the_printed_time() {
-    let trace = replayed_seed().is_some();
     let seeds = seeds_or((1..=24).chain(REGRESSION_SEEDS.iter().copied()));
-    let (total, failures) =
-        run_seeds(&seeds, |seed| run_with_learner(seed, SeedSettings::of(seed), None, trace));
-    for (seed, violation) in &failures {
-        println!("learner: seed {seed}: {violation}");
-        print_replay(*seed);
-    }
     let count = seeds.len();
-    ringmq_sim::print_uncaptured(format_args!(
-        "learner: {count} seeds, {} failed, {total:?}",
-        failures.len()
-    ));
-    assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
+    let total = assert_clean("learner", &seeds, &[], run_with_learner);
     let cases = [total.refusals, total.offsets_checked, total.lone_freezes];
     assert!(count < 24 || !cases.contains(&0), "a case did not occur");
     assert!(count < 200 || total.truncations > 0, "no learner truncated its log");

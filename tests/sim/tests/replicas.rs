@@ -2,11 +2,10 @@
 //!
 //! A replayed seed is traced, and has the planted bug that `RINGMQ_SIM_BUG` names.
 
-use crate::seeds::{for_each_parallel, run_seeds};
+use crate::seeds::{assert_caught, assert_clean};
 use ringmq_sim::replicas::{ReplicationBug, run};
-use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
+use ringmq_test_support::extent::seeds_or;
 use ringmq_test_support::settings::SeedSettings::{self, Tuned};
-use std::sync::Mutex;
 
 /// Seeds that once found a bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
@@ -75,35 +74,12 @@ fn regression_seeds_stay_clean() {
 
 #[test]
 fn sets_of_replicas_lose_nothing() {
-    if let Some(seed) = replayed_seed() {
-        let name = std::env::var("RINGMQ_SIM_BUG").ok();
-        let bug = ReplicationBug::ALL
-            .iter()
-            .find(|bug| name.as_ref() == Some(&format!("{bug:?}")))
-            .copied();
-        let settings = if bug.is_some() { Tuned } else { SeedSettings::of(seed) };
-        match run(seed, settings, bug, true) {
-            Ok(summary) => println!("replicas: seed {seed} is clean: {summary:?}"),
-            Err(violation) => panic!("replicas: seed {seed}: {violation}"),
-        }
-        return;
-    }
     let mut seeds = seeds_or(1..=120);
     if seeds.len() >= 120 {
         seeds.extend(OVERTAKEN_MASTER_SEEDS);
     }
     let count = seeds.len();
-    let (total, failures) =
-        run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), None, false));
-    for (seed, violation) in &failures {
-        println!("replicas: seed {seed}: {violation}");
-        print_replay(*seed);
-    }
-    ringmq_sim::print_uncaptured(format_args!(
-        "replicas: {count} seeds, {} failed, {total:?}",
-        failures.len()
-    ));
-    assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
+    let total = assert_clean("replicas", &seeds, ReplicationBug::ALL, run);
     assert!(
         count < 120 || !total.masters_behind_slave.contains(&0),
         "no slave was ahead of its master"
@@ -117,18 +93,9 @@ fn sets_of_replicas_lose_nothing() {
 /// Proves that the oracle can detect each planted bug.
 #[test]
 fn planted_bugs_of_replicas_are_caught() {
-    let missed = Mutex::new(Vec::new());
-    for_each_parallel(ReplicationBug::ALL, |&bug| {
+    assert_caught(ReplicationBug::ALL, |bug| {
         let catches = |seed: u64| Some((seed, run(seed, Tuned, Some(bug), false).err()?));
         let hint = SEED_HINTS.iter().filter(|it| it.0 == bug).map(|it| it.1);
-        match hint.chain(1..=SEEDS_PER_BUG).find_map(catches) {
-            Some((seed, violation)) => {
-                let text: String = violation.0.chars().take(150).collect();
-                println!("planted {bug:?}: caught by seed {seed}: {text}");
-            }
-            None => missed.lock().unwrap().push(bug),
-        }
+        hint.chain(1..=SEEDS_PER_BUG).find_map(catches)
     });
-    let missed = missed.into_inner().unwrap();
-    assert!(missed.is_empty(), "not caught within {SEEDS_PER_BUG} seeds: {missed:?}");
 }
