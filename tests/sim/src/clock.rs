@@ -10,11 +10,6 @@ pub struct SimClock {
 }
 
 impl SimClock {
-    /// Creates a clock that starts on a day in 2026.
-    pub fn new() -> SimClock {
-        SimClock { mono_us: 1_000_000, wall_offset_ms: 1_790_000_000_000 }
-    }
-
     /// Monotonic time, µs.
     pub fn mono_us(&self) -> u64 {
         self.mono_us
@@ -39,7 +34,8 @@ impl SimClock {
 }
 
 impl Default for SimClock {
+    /// A clock that starts on a day in 2026.
     fn default() -> SimClock {
-        SimClock::new()
+        SimClock { mono_us: 1_000_000, wall_offset_ms: 1_790_000_000_000 }
     }
 }

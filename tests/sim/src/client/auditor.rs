@@ -116,12 +116,7 @@ impl RecoveryAuditor {
             .next
             .iter()
             .filter(|(queue, next)| audit.ends[*queue] > **next)
-            .map(|(queue, next)| FetchTarget {
-                queue: *queue,
-                offset: *next,
-                generation: 0,
-                filter: None,
-            })
+            .map(|(queue, next)| FetchTarget::new(*queue, *next))
             .collect();
         let from = context.random.index(open.len().max(1));
         let targets: Vec<FetchTarget> = open
@@ -151,7 +146,7 @@ impl RecoveryAuditor {
                 }
                 Some(ProbeMessageState::Stored(offset)) => {
                     let offset = *offset;
-                    let targets = vec![FetchTarget { queue, offset, generation: 0, filter: None }];
+                    let targets = vec![FetchTarget::new(queue, offset)];
                     let request = context.requests.fetch(shard, 0, 0, 100, 1 << 20, 1024, targets);
                     context.send(request);
                 }

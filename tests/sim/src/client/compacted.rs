@@ -120,7 +120,7 @@ impl CompactedTopicClient {
             return;
         }
         let queue = (topic, scan.queue);
-        let targets = vec![FetchTarget { queue, offset: scan.next, generation: 0, filter: None }];
+        let targets = vec![FetchTarget::new(queue, scan.next)];
         let max_bytes = *context.random.pick(&[16 << 10, 1 << 20]);
         let shard = context.shard_of(queue);
         let mut request = context.requests.fetch(shard, 0, 0, 0, max_bytes, 1024, targets);

@@ -87,15 +87,10 @@ impl SimIdempotentProducer {
     }
 
     fn send(&self, context: &mut ClientContext<'_>, pending_index: usize, is_resend: bool) {
-        let PendingBatch { queue, first, count, flush, run, .. } = &self.pending[pending_index];
-        let intent = RequestIntent::IdempotentProduce {
-            queue: *queue,
-            first: *first,
-            count: *count,
-            is_resend,
-        };
-        let shard = context.shard_of(*queue);
-        let request = context.requests.produce(shard, false, *queue, *count, *flush, run, intent);
+        let PendingBatch { queue, first, count, flush, ref run, .. } = self.pending[pending_index];
+        let intent = RequestIntent::IdempotentProduce { queue, first, count, is_resend };
+        let shard = context.shard_of(queue);
+        let request = context.requests.produce(shard, false, queue, count, flush, run, intent);
         context.send(request);
     }
 

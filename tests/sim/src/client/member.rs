@@ -207,15 +207,10 @@ impl SimGroupMember {
             return;
         }
         let mut targets = Vec::new();
-        for (queue, OwnedQueue { generation, next, .. }) in &self.queues {
-            if let (Some(offset), true) = (*next, context.shard_of(*queue) == shard) {
+        for (&queue, &OwnedQueue { generation, next, .. }) in &self.queues {
+            if let (Some(offset), true) = (next, context.shard_of(queue) == shard) {
                 let filter = self.filter.filter(|_| context.oracle.topics.is_known(queue.0));
-                targets.push(FetchTarget {
-                    queue: *queue,
-                    offset,
-                    generation: *generation,
-                    filter,
-                });
+                targets.push(FetchTarget { queue, offset, generation, filter });
             }
         }
         if !targets.is_empty() {
@@ -234,20 +229,19 @@ impl SimGroupMember {
     fn send_back(&mut self, context: &mut ClientContext<'_>, shard: u16) {
         let group = self.group_id;
         let member = self.member;
-        for (queue, owned) in &mut self.queues {
-            if context.shard_of(*queue) != shard {
+        for (&queue, owned) in &mut self.queues {
+            if context.shard_of(queue) != shard {
                 continue;
             }
             let generation = owned.generation;
-            for (offset, failed) in owned.unfinished.iter_mut().filter(|(_, failed)| !failed.sent) {
+            for (&offset, failed) in owned.unfinished.iter_mut().filter(|(_, failed)| !failed.sent)
+            {
                 failed.sent = true;
                 let attempts = failed.attempts;
                 let message_id = context.oracle.retries.record_send_back(shard, attempts);
                 let delay_ms = *context.random.pick(&[1, 50, 2_000]);
                 let dead_letter = context.random.once_in(10);
                 let back = SendBackParams { member, attempts, delay_ms, dead_letter };
-                let queue = *queue;
-                let offset = *offset;
                 let intent =
                     RequestIntent::SendBack { group, queue, generation, offset, message_id };
                 let request = context.requests.send_back(shard, intent, &back);

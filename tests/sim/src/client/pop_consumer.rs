@@ -138,11 +138,7 @@ impl SimPopConsumer {
     ) -> Vec<SimReceipt> {
         let all = self.held.iter();
         let mut receipts: Vec<SimReceipt> = all
-            .map(|((queue, offset), nonce)| SimReceipt {
-                queue: *queue,
-                offset: *offset,
-                nonce: *nonce,
-            })
+            .map(|(&(queue, offset), &nonce)| SimReceipt { queue, offset, nonce })
             .filter(|receipt| context.shard_of(receipt.queue) == shard)
             .collect();
         receipts.retain(|_| context.random.percent(percent));

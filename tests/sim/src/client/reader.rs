@@ -58,7 +58,7 @@ impl SimReader {
         let mut targets = Vec::new();
         for queue in context.queues() {
             let offset = *self.next_offsets.entry(queue).or_insert(0);
-            targets.push(FetchTarget { queue, offset, generation: 0, filter: None });
+            targets.push(FetchTarget::new(queue, offset));
         }
         if !targets.is_empty() {
             let max_bytes = *context.random.pick(&[64 << 10, 256 << 10, 1 << 20]);

@@ -81,7 +81,7 @@ impl SingleShardBroker {
         let fua = random.percent(50);
         let device = DeviceProfile::plain(fua);
         let disk = SimDisk::new(device, random.fork());
-        let clock = SimClock::new();
+        let clock = SimClock::default();
         SingleShardBroker {
             config,
             host: SimHost::new(disk),

@@ -273,8 +273,7 @@ impl FifoOrderingSimulation {
         let before = self.delivered_by_message_group;
         for id in 0..topic.settings.read_queues {
             let next = self.offsets.entry((name, id)).or_default();
-            let target =
-                FetchTarget { queue: (topic.id, id), offset: *next, generation: 0, filter: None };
+            let target = FetchTarget::new((topic.id, id), *next);
             let request = self.requests.fetch(0, 0, 0, 0, 256 << 10, max_records, vec![target]);
             let fetched = match parse_response(&broker.call(&request.bytes)?, &request.intent)? {
                 ParsedResponse::Fetched(fetched) => fetched,
@@ -302,11 +301,8 @@ impl FifoOrderingSimulation {
             self.send_heartbeats();
             while self.consume(name, 1000)? {}
         }
-        let FifoOrderingSimulation {
-            acked_by_message_group: acknowledged,
-            delivered_by_message_group: delivered,
-            ..
-        } = self;
+        let acknowledged = self.acked_by_message_group;
+        let delivered = self.delivered_by_message_group;
         if delivered != acknowledged {
             return violation(format!("lost: {delivered:?} of {acknowledged:?} are delivered"));
         }

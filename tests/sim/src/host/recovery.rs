@@ -74,10 +74,8 @@ impl LogFiles for SimLogFiles<'_> {
             position.is_multiple_of(unit) && bytes.is_multiple_of(unit),
             "wipe of {bytes} bytes at {position} is not aligned"
         );
-        if let Err(error) = self.count_call_or_crash("wipe") {
-            self.disk.wipe_partially(position, bytes);
-            return Err(error);
-        }
+        self.count_call_or_crash("wipe")
+            .inspect_err(|_| self.disk.wipe_partially(position, bytes))?;
         self.disk.wipe(position, bytes);
         Ok(())
     }
@@ -110,10 +108,8 @@ impl LogFiles for SimLogFiles<'_> {
             Ok(topics) => self.omitted_topics.extend(topics),
             Err(mismatch) => self.index_mismatch = Some(mismatch),
         }
-        if let Err(error) = self.count_call_or_crash("write an index") {
-            self.disk.maybe_write_index(base, bytes);
-            return Err(error);
-        }
+        self.count_call_or_crash("write an index")
+            .inspect_err(|_| self.disk.maybe_write_index(base, bytes))?;
         if self.disk.is_full() {
             let operation = format!("write index {base}");
             let reason = "No space left on device (os error 28)".to_owned();
@@ -124,19 +120,15 @@ impl LogFiles for SimLogFiles<'_> {
     }
 
     fn remove_index(&mut self, base: u64) -> Result<(), DiskError> {
-        if let Err(error) = self.count_call_or_crash("remove an index") {
-            self.disk.maybe_remove_index(base);
-            return Err(error);
-        }
+        self.count_call_or_crash("remove an index")
+            .inspect_err(|_| self.disk.maybe_remove_index(base))?;
         self.disk.remove_index(base);
         Ok(())
     }
 
     fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
-        if let Err(error) = self.count_call_or_crash("remove a segment") {
-            self.disk.maybe_remove_segment(base);
-            return Err(error);
-        }
+        self.count_call_or_crash("remove a segment")
+            .inspect_err(|_| self.disk.maybe_remove_segment(base))?;
         self.disk.remove_segment(base);
         Ok(())
     }
@@ -146,10 +138,8 @@ impl LogFiles for SimLogFiles<'_> {
     }
 
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        if let Err(error) = self.count_call_or_crash("write the replica page") {
-            self.disk.write_page_torn(block, bytes);
-            return Err(error);
-        }
+        self.count_call_or_crash("write the replica page")
+            .inspect_err(|_| self.disk.write_page_torn(block, bytes))?;
         self.disk.write_page(block, bytes);
         Ok(())
     }

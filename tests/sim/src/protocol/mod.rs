@@ -30,6 +30,13 @@ pub struct FetchTarget {
     pub filter: Option<SimFilter>,
 }
 
+impl FetchTarget {
+    /// The target of a consumer without a group or a filter.
+    pub fn new(queue: QueueKey, offset: u64) -> FetchTarget {
+        FetchTarget { queue, offset, generation: 0, filter: None }
+    }
+}
+
 /// One queue in a commit or reset.
 #[derive(Debug, Clone, Copy)]
 pub struct OffsetCommit {

@@ -4,7 +4,7 @@ use super::{
     ParsedResponse, PoppedEntry, ProduceAck, QueueFetchResult, QueueKey, ReceivedRecord,
     ReportedOffsets, ReportedTopic, RequestIntent, transactions,
 };
-use crate::{CheckResult, violation};
+use crate::{CheckResult, Violation, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
@@ -225,10 +225,8 @@ fn parse_pop(frame: &Frame<'_>, topic: u32) -> CheckResult<ParsedResponse> {
 pub(super) fn parse_record(
     next: Result<record::RecordRef<'_>, record::RecordError>,
 ) -> CheckResult<ReceivedRecord> {
-    let record = match next {
-        Ok(record) => record,
-        Err(error) => return violation(format!("a consumer got a broken run: {error}")),
-    };
+    let record =
+        next.map_err(|error| Violation(format!("a consumer got a broken run: {error}")))?;
     if let Err(error) = record.check_header() {
         return violation(format!("a consumer got a broken record: {error}"));
     }

@@ -82,7 +82,7 @@ impl SimReplica {
             has_unreported_disk_loss: false,
             actions_until_crash: None,
             max_acked_position: 0,
-            clock: SimClock::new(),
+            clock: SimClock::default(),
             clock_rate_permille: random.between(950, 1050),
             has_exact_clock: false,
         }

@@ -102,12 +102,7 @@ impl ReplicaSimulation {
     pub(super) fn next_fetch_request(&mut self, client: usize) -> Option<SimRequest> {
         let queues = self.queues();
         let offsets = &self.clients[client].offsets;
-        let wanted = |queue| FetchTarget {
-            queue,
-            offset: offsets.get(&queue).copied().unwrap_or(0),
-            generation: 0,
-            filter: None,
-        };
+        let wanted = |queue| FetchTarget::new(queue, offsets.get(&queue).copied().unwrap_or(0));
         let wanted: Vec<FetchTarget> = queues.into_iter().map(wanted).collect();
         if wanted.is_empty() {
             return None;

@@ -162,7 +162,7 @@ impl SingleBrokerSimulation {
             });
         }
         SingleBrokerSimulation {
-            clock: SimClock::new(),
+            clock: SimClock::default(),
             events: EventQueue::new(random.fork()),
             incarnation: 0,
             incarnation_plan: plan.incarnations[0].clone(),

@@ -146,7 +146,7 @@ impl QueueMoveSimulation {
             stale_profile_responses: BTreeMap::new(),
             random,
             bug,
-            clock: SimClock::new(),
+            clock: SimClock::default(),
             sets,
             group_ids_by_set: groups,
             handled_crashes_by_set: crashes,

@@ -84,7 +84,7 @@ impl SimReplicaSet {
             name: name.into(),
             shards,
             nodes,
-            clock: SimClock::new(),
+            clock: SimClock::default(),
             random: random.fork(),
             events: VecDeque::new(),
             connection: SLAVE_CONNECTION,

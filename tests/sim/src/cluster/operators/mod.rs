@@ -125,7 +125,7 @@ impl OperatorSimulation {
         let setup = &history.setup;
         let node = |(broker, shards)| {
             let skew_ms = random.below(2 * SKEW_MS_MAX) as i64 - SKEW_MS_MAX as i64;
-            let mut clock = SimClock::new();
+            let mut clock = SimClock::default();
             clock.jump_wall_clock(if setup.clock_skew { skew_ms } else { 0 });
             BrokerHost::new(HistoryBroker(broker), shards, clock, bug, &mut random)
         };
@@ -136,7 +136,7 @@ impl OperatorSimulation {
             random,
             steps_eligible_for_faults: history.steps.clone(),
             bug_injector: planted::MetadataBugInjector::new(bug),
-            clock: SimClock::new(),
+            clock: SimClock::default(),
             current_step_messages: Vec::new(),
             current_step_receipts: Vec::new(),
             current_step_full_disk: None,

@@ -168,7 +168,7 @@ impl ReplicaSimulation {
         }
         let now_us = self.now_us;
         let Some(elections) = &mut self.elections else { return Ok(()) };
-        let clock_ms = self.brokers[broker].now(now_us).wall_ms - SimClock::new().now().wall_ms;
+        let clock_ms = self.brokers[broker].now(now_us).wall_ms - SimClock::default().now().wall_ms;
         let Some(core) = &self.brokers[broker].host.core else { return Ok(()) };
         let mut views = [core.controller_view()];
         if !views[0].is_open {

@@ -149,7 +149,7 @@ impl ReplicaSimulation {
         let mut numbers = BTreeMap::new();
         let mut offset = 0;
         loop {
-            let target = FetchTarget { queue, offset, generation: 0, filter: None };
+            let target = FetchTarget::new(queue, offset);
             let request = self.requests.fetch(0, 0, 0, 0, 1 << 20, 1000, vec![target]);
             let fetched = match master.call(&request)? {
                 ParsedResponse::Fetched(mut all) if !all.is_empty() => all.remove(0),
