@@ -251,14 +251,7 @@ impl Oracle {
             (
                 RequestIntent::Commit { group, member, entries },
                 ParsedResponse::Committed(results),
-            ) => self.check_commits(
-                *group,
-                *member,
-                entries,
-                results,
-                pending.delivered.event_number,
-                when,
-            ),
+            ) => self.check_commits(*group, *member, entries, results, pending, when),
             (
                 RequestIntent::SendBack { group, queue, generation, offset, message_id },
                 ParsedResponse::Retried { dead_lettered, deliver_ms },
@@ -638,9 +631,10 @@ impl Oracle {
         member: u128,
         entries: &[crate::protocol::OffsetCommit],
         results: &[(QueueKey, Status)],
-        delivered: u64,
+        pending: &TrackedRequest,
         when: EventTime,
     ) -> CheckResult {
+        let delivered = pending.delivered.event_number;
         if entries.len() != results.len() {
             return violation(format!("{} commits, {} results", entries.len(), results.len()));
         }

@@ -206,14 +206,12 @@ pub(super) struct ReplicationBugInjector {
 
 impl ReplicationBugInjector {
     pub(super) fn new(bug: Option<ReplicationBug>, random: SeededRng) -> ReplicationBugInjector {
-        let pages = BTreeMap::new();
-        let nonces = BTreeMap::new();
         ReplicationBugInjector {
             bug,
             random,
             frames: FrameBuilder::new(),
-            pages_before_truncation: pages,
-            first_nonce_by_incarnation: nonces,
+            pages_before_truncation: BTreeMap::new(),
+            first_nonce_by_incarnation: BTreeMap::new(),
             dropped: DroppedMessage::default(),
         }
     }

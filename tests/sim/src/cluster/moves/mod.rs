@@ -139,8 +139,6 @@ impl QueueMoveSimulation {
         let sets = ["a", "b", "c"]
             .map(|name| SimReplicaSet::new(name, SeedSettings::of(seed), &mut random))
             .into();
-        let (groups, crashes, transport, attempts, last_failure, delayed_calls) =
-            Default::default();
         let mut world = QueueMoveSimulation {
             operator_sets_move_terms: random.percent(80),
             stale_profile_responses: BTreeMap::new(),
@@ -148,12 +146,12 @@ impl QueueMoveSimulation {
             bug,
             clock: SimClock::default(),
             sets,
-            group_ids_by_set: groups,
-            handled_crashes_by_set: crashes,
-            transport,
-            running_movers: attempts,
-            last_failure,
-            abandoned_calls: delayed_calls,
+            group_ids_by_set: Vec::new(),
+            handled_crashes_by_set: [0; 3],
+            transport: SimTransport::default(),
+            running_movers: BTreeMap::new(),
+            last_failure: String::new(),
+            abandoned_calls: Vec::new(),
             has_faults: false,
         };
         world.sets.iter_mut().for_each(|it| it.bug = bug);
