@@ -4,14 +4,13 @@
 //! full disk, are reported by `/readyz`.
 
 use super::scrape::MetricsExporter;
-use super::{ControlPlaneConfig, ControlPlaneState, ReadinessHold, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, ReadinessHold};
 use crate::net::listen::{self, PortReservation};
 use anyhow::Context as _;
 use ringmq_service::http::{self, StatusReporter};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 
 pub(super) fn bind(
     address: SocketAddr,
@@ -27,9 +26,8 @@ pub(super) fn bind(
 /// Serves until the control plane stops. Returns at once if there is no listener.
 pub(super) async fn run(
     listener: Option<std::net::TcpListener>,
-    config: ControlPlaneConfig,
-    shared: Arc<ControlPlaneState>,
-    mut stopped: watch::Receiver<bool>,
+    config: &ControlPlaneConfig,
+    shared: &Arc<ControlPlaneState>,
 ) {
     let Some(listener) = listener else { return };
     let listener = match TcpListener::from_std(listener) {
@@ -45,13 +43,10 @@ pub(super) async fn run(
     );
     let report = Arc::new(BrokerHealthReport {
         scraper,
-        shared,
+        shared: Arc::clone(shared),
         has_name_servers: !config.has_no_name_server(),
     });
-    tokio::select! {
-        () = http::serve(listener, config.dial.tls().cloned(), config.metrics_token, report) => {}
-        () = until_stopped(&mut stopped) => {}
-    }
+    http::serve(listener, config.dial.tls().cloned(), config.metrics_token, report).await;
 }
 
 struct BrokerHealthReport {

@@ -7,7 +7,7 @@ use super::peer::ServerConnection;
 use super::replica_set::{
     DiscoveredReplicaSet, OFFLINE_AFTER_MS, block_on, name_servers, query_name_server,
 };
-use super::{ControlPlaneConfig, ControlPlaneState, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState};
 use crate::config::BrokerConfig;
 use crate::data_dir::learner::LearnerFile;
 use ringmq_access::handshake::HandshakeError;
@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Interval between queries of the name servers.
@@ -39,43 +38,33 @@ pub(crate) struct FirstSiteStatus {
 
 /// Keeps the master's address current until the control plane stops. Returns at once unless the
 /// broker is a learner.
-pub(super) async fn run(
-    config: ControlPlaneConfig,
-    shared: Arc<ControlPlaneState>,
-    mut stopped: watch::Receiver<bool>,
-) {
+pub(super) async fn run(config: &ControlPlaneConfig, shared: &Arc<ControlPlaneState>) {
     let Some(settings) = &config.learner else { return };
-    let follow = async {
-        let mut has_warned = false;
-        loop {
-            let set = query_all_name_servers(settings, &config.dial).await;
-            // A master that only the name servers have lost may still respond.
-            if let Some(master) = &set.master {
-                shared.set_master(Some(master));
-            }
-            // A promoted learner waits for the definitions of these brokers, as a restored one does.
-            if !set.replicas.is_empty() {
-                let listing = set.other_brokers.into_iter().map(|name| (name, None)).collect();
-                shared.peer_store.with_peers(|peers, _| {
-                    peers.apply_listing(&listing);
-                    peers.merge_removed(set.removed_brokers.iter().map(String::as_str));
-                });
-            }
-            let (settings, shared) = (Arc::clone(settings), Arc::clone(&shared));
-            let store =
-                move || LearnerFile::update(&settings, set.replicas).and(shared.peer_store.store());
-            let stored = tokio::task::spawn_blocking(store).await;
-            let error = stored.map_err(anyhow::Error::from).flatten().err();
-            let was_logged = std::mem::replace(&mut has_warned, error.is_some());
-            if let Some(error) = error.filter(|_| !was_logged) {
-                tracing::warn!("the servers of the first site are not stored: {error:#}");
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+    let mut has_warned = false;
+    loop {
+        let set = query_all_name_servers(settings, &config.dial).await;
+        // A master that only the name servers have lost may still respond.
+        if let Some(master) = &set.master {
+            shared.set_master(Some(master));
         }
-    };
-    tokio::select! {
-        () = follow => {}
-        () = until_stopped(&mut stopped) => {}
+        // A promoted learner waits for the definitions of these brokers, as a restored one does.
+        if !set.replicas.is_empty() {
+            let listing = set.other_brokers.into_iter().map(|name| (name, None)).collect();
+            shared.peer_store.with_peers(|peers, _| {
+                peers.apply_listing(&listing);
+                peers.merge_removed(set.removed_brokers.iter().map(String::as_str));
+            });
+        }
+        let (settings, shared) = (Arc::clone(settings), Arc::clone(shared));
+        let store =
+            move || LearnerFile::update(&settings, set.replicas).and(shared.peer_store.store());
+        let stored = tokio::task::spawn_blocking(store).await;
+        let error = stored.map_err(anyhow::Error::from).flatten().err();
+        let was_logged = std::mem::replace(&mut has_warned, error.is_some());
+        if let Some(error) = error.filter(|_| !was_logged) {
+            tracing::warn!("the servers of the first site are not stored: {error:#}");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -13,7 +13,7 @@
 
 use super::peer::ServerConnection;
 use super::shared::lock;
-use super::{ControlPlaneConfig, ControlPlaneState, missed_users, ordering_layouts, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, missed_users, ordering_layouts};
 use anyhow::Context;
 use ringmq_core::metadata_sync::{MetadataSync, MetadataSyncRuntime, PeerBrokers};
 use ringmq_core::moves::MoverTransport;
@@ -77,10 +77,9 @@ struct AlreadyLoggedWarnings {
 /// Runs until the control plane stops. `listed` is `None` until a name server has listed the
 /// brokers.
 pub(super) async fn run(
-    config: ControlPlaneConfig,
-    shared: Arc<ControlPlaneState>,
+    config: &ControlPlaneConfig,
+    shared: &Arc<ControlPlaneState>,
     mut listed: watch::Receiver<Option<Vec<ListedBroker>>>,
-    mut stopped: watch::Receiver<bool>,
 ) {
     if config.has_no_name_server() {
         return shared.mark_metadata_synced();
@@ -88,43 +87,28 @@ pub(super) async fn run(
     if config.local_address.is_none() {
         shared.mark_metadata_synced();
     }
-    let config = &config;
-    let shared = &shared;
-    let work = async {
-        while !shared.is_ready() {
-            // The broker never registers, and senders are to learn of the failure.
-            if shared.failed_shards().contains(&true) {
-                shared.peer_store.peers().finish_startup();
-            }
-            sleep(READY_POLL_INTERVAL).await;
+    while !shared.is_ready() {
+        // The broker never registers, and senders are to learn of the failure.
+        if shared.failed_shards().contains(&true) {
+            shared.peer_store.peers().finish_startup();
         }
-        // An error means that the links have ended, and with them the control plane.
-        let _ = listed.wait_for(Option::is_some).await;
-        while shared.is_unconfirmed() {
-            sleep(UNCONFIRMED_POLL_INTERVAL).await;
-        }
-        if !shared.role_review.confirms_role(&config.dial).await {
-            return;
-        }
-        let (state, name) = (Arc::clone(shared), config.broker.clone());
-        // An error means that the runtime is ending.
-        let _ = tokio::task::spawn_blocking(move || state.known_logs.review_new_log(&name)).await;
-        let link =
-            PeerConnections { config, shared, listed_brokers: listed, idle: RefCell::default() };
-        let exchange = MetadataSync::new(&config.broker, link);
-        MetadataSyncTask {
-            config,
-            shared,
-            metadata_sync: exchange,
-            logged: AlreadyLoggedWarnings::default(),
-        }
-        .run()
-        .await;
-    };
-    tokio::select! {
-        () = work => {}
-        () = until_stopped(&mut stopped) => {}
+        sleep(READY_POLL_INTERVAL).await;
     }
+    // An error means that the links have ended, and with them the control plane.
+    let _ = listed.wait_for(Option::is_some).await;
+    while shared.is_unconfirmed() {
+        sleep(UNCONFIRMED_POLL_INTERVAL).await;
+    }
+    if !shared.role_review.confirms_role(&config.dial).await {
+        return;
+    }
+    let (state, name) = (Arc::clone(shared), config.broker.clone());
+    // An error means that the runtime is ending.
+    let _ = tokio::task::spawn_blocking(move || state.known_logs.review_new_log(&name)).await;
+    let link = PeerConnections { config, shared, listed_brokers: listed, idle: RefCell::default() };
+    let metadata_sync = MetadataSync::new(&config.broker, link);
+    let logged = AlreadyLoggedWarnings::default();
+    MetadataSyncTask { config, shared, metadata_sync, logged }.run().await;
 }
 
 impl MetadataSyncTask<'_> {

@@ -212,30 +212,27 @@ async fn run(
     config: ControlPlaneConfig,
     shared: Arc<ControlPlaneState>,
     listener: Option<std::net::TcpListener>,
-    stopped: watch::Receiver<bool>,
+    mut stopped: watch::Receiver<bool>,
 ) {
     let (peers, peer_updates) = watch::channel(None);
     let links = namesrv_dns::run(config.clone(), shared.clone(), peers, stopped.clone());
-    let moves = moves::run(config.clone(), shared.clone(), peer_updates.clone(), stopped.clone());
-    let exchange =
-        metadata_sync::run(config.clone(), shared.clone(), peer_updates, stopped.clone());
-    let learner = learner::run(config.clone(), shared.clone(), stopped.clone());
-    let dial = config.dial.clone();
-    let mut ends = stopped.clone();
-    let certificates = async move {
+    let others = async {
+        tokio::join!(
+            metadata_sync::run(&config, &shared, peer_updates.clone()),
+            moves::run(&config, &shared, peer_updates.clone()),
+            learner::run(&config, &shared),
+            config.dial.watch_tls_files(),
+            http::run(listener, &config, &shared),
+        )
+    };
+    // The links end by themselves, because they unregister first.
+    let others_until_stopped = async {
         tokio::select! {
-            () = dial.watch_tls_files() => {}
-            () = until_stopped(&mut ends) => {}
+            _ = others => {}
+            () = until_stopped(&mut stopped) => {}
         }
     };
-    tokio::join!(
-        links,
-        exchange,
-        moves,
-        learner,
-        certificates,
-        http::run(listener, config, shared, stopped)
-    );
+    tokio::join!(links, others_until_stopped);
 }
 
 /// Waits for the signal to stop.

@@ -3,7 +3,7 @@
 
 use super::metadata_sync::ListedBroker;
 use super::peer::ServerConnection;
-use super::{ControlPlaneConfig, ControlPlaneState, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState};
 use anyhow::Context;
 use ringmq_addresses::Backoff;
 use ringmq_core::moves::{MoverTransport, QueueMove, QueueMover};
@@ -65,32 +65,21 @@ pub(super) fn handle_topic_change(
 
 /// Runs until the control plane stops. A slave moves nothing.
 pub(super) async fn run(
-    config: ControlPlaneConfig,
-    shared: Arc<ControlPlaneState>,
+    config: &ControlPlaneConfig,
+    shared: &Arc<ControlPlaneState>,
     peers: watch::Receiver<Option<Vec<ListedBroker>>>,
-    mut stopped: watch::Receiver<bool>,
 ) {
     let mut outgoing = shared.moves.subscribe();
-    let work = async {
-        while config.local_address.is_some()
-            && outgoing.wait_for(|all| !all.is_empty()).await.is_ok()
-        {
-            let pools = RefCell::default();
-            let started = Instant::now();
-            let brokers = QueueMoverConnections {
-                config: config.clone(),
-                shared: Arc::clone(&shared),
-                peers: peers.clone(),
-                pools,
-                started,
-            };
-            let mover = Rc::new(QueueMover::new(&config.broker, brokers));
-            LocalSet::new().run_until(run_outgoing_moves(mover, &outgoing)).await;
-        }
-    };
-    tokio::select! {
-        () = work => {}
-        () = until_stopped(&mut stopped) => {}
+    while config.local_address.is_some() && outgoing.wait_for(|all| !all.is_empty()).await.is_ok() {
+        let brokers = QueueMoverConnections {
+            config: config.clone(),
+            shared: Arc::clone(shared),
+            peers: peers.clone(),
+            pools: RefCell::default(),
+            started: Instant::now(),
+        };
+        let mover = Rc::new(QueueMover::new(&config.broker, brokers));
+        LocalSet::new().run_until(run_outgoing_moves(mover, &outgoing)).await;
     }
 }
 
