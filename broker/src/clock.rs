@@ -14,12 +14,14 @@ fn now_us() -> u64 {
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
 }
 
-impl BrokerUptimeClock {
+impl Default for BrokerUptimeClock {
     /// Starts a clock at 0.
-    pub(crate) fn start() -> BrokerUptimeClock {
+    fn default() -> BrokerUptimeClock {
         BrokerUptimeClock { started_us: now_us() }
     }
+}
 
+impl BrokerUptimeClock {
     /// Time since the start, as in `Now::mono_us`.
     pub(crate) fn elapsed_us(self) -> u64 {
         now_us() - self.started_us

@@ -47,7 +47,7 @@ struct StepDownProgress {
 }
 
 /// Election state that the executors and the control plane share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SharedElectionState {
     /// A name server may run a controller, which needs the shards' views.
     needs_shard_views: AtomicBool,
@@ -80,21 +80,9 @@ pub(super) struct SharedElectionState {
 impl SharedElectionState {
     pub(super) fn new(shards: u16) -> SharedElectionState {
         SharedElectionState {
-            needs_shard_views: AtomicBool::new(false),
-            has_controller: AtomicBool::new(false),
-            lacks_controller: AtomicBool::new(false),
-            has_had_complete_log: AtomicBool::new(false),
-            participant: Mutex::default(),
             views: (0..shards).map(|_| Mutex::default()).collect(),
             staging_copy_starts: (0..shards).map(|_| Mutex::default()).collect(),
-            directives: Mutex::default(),
-            directives_version: AtomicU64::new(0),
-            next_role: Mutex::default(),
-            step_down: Mutex::default(),
-            executor_wakers: OnceLock::new(),
-            replica_id: AtomicU64::new(0),
-            recovery_reads: Arc::default(),
-            has_recovery_waited: AtomicBool::new(false),
+            ..SharedElectionState::default()
         }
     }
 }
@@ -196,29 +184,22 @@ impl ControlPlaneState {
 
     /// Applies the controller's decision.
     pub(super) fn apply_desired_role(&self, desired: DesiredRole, is_confirmed: bool) {
-        let DesiredRole {
-            epoch_to_promise: promise,
-            accepts_data_loss: may_lose,
-            master_address: master,
-            in_sync,
-            restart_as: next,
-            replica_numbers: roster,
-        } = desired;
+        let next = desired.restart_as;
         self.elections.has_had_complete_log.store(is_confirmed, Ordering::Relaxed);
-        let is_slave = in_sync.is_none() && next != Some(RestartRole::Slave);
+        let is_slave = desired.in_sync.is_none() && next != Some(RestartRole::Slave);
         self.elections.has_controller.store(true, Ordering::Relaxed);
         if is_slave && next.is_none() {
-            self.set_master(master.as_deref());
+            self.set_master(desired.master_address.as_deref());
         }
         if let Some(next) = next {
             lock(&self.elections.next_role).get_or_insert(next);
         }
         self.change_directives(|directives| {
             *directives = ControllerDirectives {
-                promised_epoch: promise,
-                allows_message_loss: may_lose,
-                in_sync: in_sync.map(Arc::new),
-                known_replicas: roster,
+                promised_epoch: desired.epoch_to_promise,
+                allows_message_loss: desired.accepts_data_loss,
+                in_sync: desired.in_sync.map(Arc::new),
+                known_replicas: desired.replica_numbers,
                 handover: directives.handover,
             };
         });

@@ -96,7 +96,7 @@ pub(super) struct NamesrvAddress {
 }
 
 /// A configured name server host name, shared by the links to its addresses.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct NamesrvHost {
     /// `host:port`, as configured.
     pub(super) host_port: String,
@@ -108,11 +108,7 @@ pub(super) struct NamesrvHost {
 
 impl NamesrvHost {
     pub(super) fn new(host_port: String) -> NamesrvHost {
-        NamesrvHost {
-            host_port,
-            registered_addresses: AtomicUsize::new(0),
-            link_failed: Notify::new(),
-        }
+        NamesrvHost { host_port, ..NamesrvHost::default() }
     }
 
     /// Whether the broker is registered at one of the addresses.

@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Shares the broker's peers between threads, and stores their names.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PeerBrokerStore {
     clock: BrokerUptimeClock,
     peers: Mutex<PeerBrokers>,
@@ -31,18 +31,6 @@ pub(crate) struct PeerBrokerStore {
 }
 
 impl PeerBrokerStore {
-    pub(super) fn new() -> PeerBrokerStore {
-        PeerBrokerStore {
-            clock: BrokerUptimeClock::start(),
-            peers: Mutex::default(),
-            file: Mutex::default(),
-            names_on_disk: Mutex::default(),
-            removed_names_on_disk: Mutex::default(),
-            resync_needed: Notify::new(),
-            allows_unconfirmed_functions: AtomicBool::new(false),
-        }
-    }
-
     /// Reads the file. See [`PeerBrokers::new`] for `waits`.
     pub(super) fn open(&self, file: Option<PathBuf>, waits: bool) -> anyhow::Result<()> {
         let (names, removed) = match &file {

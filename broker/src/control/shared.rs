@@ -75,7 +75,7 @@ struct SharedShardState {
 type KnownNameServers = BTreeMap<SocketAddr, String>;
 
 /// State that the executors and the control plane share: metrics, health, routes and elections.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ControlPlaneState {
     shards: Vec<SharedShardState>,
     ready: AtomicBool,
@@ -123,30 +123,8 @@ impl ControlPlaneState {
     pub fn new(shards: u16) -> ControlPlaneState {
         ControlPlaneState {
             shards: (0..shards).map(|_| SharedShardState::default()).collect(),
-            ready: AtomicBool::new(false),
-            synced: AtomicBool::new(false),
-            users: Mutex::default(),
-            name_servers: Mutex::default(),
-            connections: AtomicI64::new(0),
-            namesrv_links: AtomicI64::new(0),
-            namesrv_hosts: AtomicI64::new(0),
-            disk_free_and_min_bytes: Default::default(),
-            truncated_files: AtomicI64::new(0),
-            cpus: AtomicI64::new(0),
-            shard_threads: AtomicI64::new(0),
-            file_to_socket_bytes: AtomicU64::new(0),
-            recycled_segments: AtomicU64::new(0),
-            over_quota: AtomicU64::new(0),
-            outgoing: Mutex::default(),
-            changed: Notify::new(),
-            moves: watch::Sender::default(),
-            master: Mutex::default(),
-            has_rival_master: AtomicBool::new(false),
-            is_unconfirmed: AtomicBool::new(false),
             elections: SharedElectionState::new(shards),
-            peer_store: PeerBrokerStore::new(),
-            known_logs: KnownLogStore::default(),
-            role_review: RoleReview::default(),
+            ..ControlPlaneState::default()
         }
     }
 

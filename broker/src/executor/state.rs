@@ -174,7 +174,7 @@ impl BrokerState {
             dial: parts.dial,
             mesh: parts.mesh,
             threads: parts.threads,
-            clock: BrokerUptimeClock::start(),
+            clock: BrokerUptimeClock::default(),
             authenticator: parts.access.authenticator,
             audit: parts.access.audit,
             usages: UsageByUser::default(),
