@@ -75,21 +75,17 @@ impl NamesrvConnection {
             cluster_filter: None,
             identity: PeerIdentity::new(from.ip()),
         };
-        let input = BytesMut::new();
-        let out = Vec::new();
-        let gateway = None;
-        let controller_tasks = JoinSet::new();
         NamesrvConnection {
             stream,
             from,
             peer,
             waker,
             shared,
-            input,
-            out,
+            input: BytesMut::new(),
+            out: Vec::new(),
             read_deadline: deadline,
-            gateway,
-            controller_tasks,
+            gateway: None,
+            controller_tasks: JoinSet::new(),
         }
     }
 

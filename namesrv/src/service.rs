@@ -197,11 +197,6 @@ impl NamesrvService {
         opcode.is_none_or(|opcode| self.users.authorize(&peer.identity, opcode, frame).is_ok())
     }
 
-    /// Whether access control is on.
-    pub fn is_access_control_on(&self) -> bool {
-        self.users.is_access_control_on()
-    }
-
     /// Attaches the controller. A master that it elected takes over its broker name at once.
     pub fn set_controller(&mut self, controller: Arc<Controller>) {
         self.controller = Some(controller);

@@ -120,15 +120,10 @@ mod tests {
         let mut little =
             BrokerConfig { read_cache_bytes: Some(ByteSize::mib(20)), ..BrokerConfig::default() };
         little.fit_memory(512 << 20, 16, 4);
-        let MemoryBudget {
-            index_cache,
-            read_cache,
-            tail_cache,
-            write_backlog: backlog,
-            preallocated: ready,
-        } = little.memory_budget();
-        assert_eq!(read_cache, 20 << 20);
-        let all = 16 * (index_cache + tail_cache + 2 * backlog) + 4 * ready;
+        let budget = little.memory_budget();
+        assert_eq!(budget.read_cache, 20 << 20);
+        let shard = budget.index_cache + budget.tail_cache + 2 * budget.write_backlog;
+        let all = 16 * shard + 4 * budget.preallocated;
         assert!((100 << 20..256 << 20).contains(&all), "{all}");
     }
 

@@ -29,7 +29,7 @@ use ringmq_tls::MaybeTlsStream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, watch};
@@ -135,7 +135,7 @@ impl NamesrvAddress {
 
 impl NamesrvLinks {
     fn state(&self) -> MutexGuard<'_, RegistrationState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn new(
@@ -368,18 +368,15 @@ pub(super) async fn maintain_link(
     let mut attempts = 0;
     let mut reported = LinkWarning::None;
     while !*stopped.borrow() {
-        let mut accepted = false;
-        let mut is_duplicate = false;
-        let accepted_flag = &mut accepted;
-        let duplicate_flag = &mut is_duplicate;
-        let link = NamesrvLink {
+        let mut link = NamesrvLink {
             link_id,
             target: &target,
             links: &links,
-            accepted: accepted_flag,
-            is_duplicate: duplicate_flag,
+            accepted: false,
+            is_duplicate: false,
         };
         let result = link.serve(&mut changes, &mut stopped).await;
+        let NamesrvLink { accepted, is_duplicate, .. } = link;
         links.handle_disconnect(link_id);
         if accepted {
             links.shared.add_namesrv_links(-1);
@@ -420,15 +417,15 @@ struct NamesrvLink<'a> {
     target: &'a NamesrvAddress,
     links: &'a NamesrvLinks,
     /// Set when the name server has accepted a request.
-    accepted: &'a mut bool,
+    accepted: bool,
     /// Set when another link is connected to the same name server.
-    is_duplicate: &'a mut bool,
+    is_duplicate: bool,
 }
 
 impl NamesrvLink<'_> {
     /// Serves one connection. Returns `Ok` when the control plane stops.
     async fn serve(
-        mut self,
+        &mut self,
         changes: &mut watch::Receiver<()>,
         stopped: &mut watch::Receiver<bool>,
     ) -> anyhow::Result<()> {
@@ -505,13 +502,13 @@ impl NamesrvLink<'_> {
                 NamesrvEvent::HandshakeDone { instance } => {
                     session.logs_to_share = self.links.exchange_known_logs(&KnownLogs::default());
                     if !self.links.try_claim_namesrv_instance(instance, self.link_id) {
-                        *self.is_duplicate = true;
+                        self.is_duplicate = true;
                         bail!("the broker is registered there by another address");
                     }
                 }
                 NamesrvEvent::Accepted => {
                     self.links.shared.peer_store.with_peers(PeerBrokers::on_namesrv_response);
-                    if !std::mem::replace(self.accepted, true) {
+                    if !std::mem::replace(&mut self.accepted, true) {
                         if self.links.shared.namesrv_link_count() == 0 {
                             self.links.shared.peer_store.with_peers(PeerBrokers::on_registered);
                         }

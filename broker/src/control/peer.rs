@@ -55,16 +55,9 @@ impl ServerConnection {
         let record_bytes =
             if shard == frame::ANY_SHARD { 0 } else { limits::FETCH_BYTES_MAX as u32 };
         let frame_bytes_max = FRAME_BYTES_MAX + record_bytes;
-        Ok(ServerConnection(
-            PeerConnection::open(
-                stream,
-                hello,
-                dial.credentials(),
-                frame_bytes_max,
-                RESPONSE_TIMEOUT,
-            )
-            .await?,
-        ))
+        let key = dial.credentials();
+        let opened = PeerConnection::open(stream, hello, key, frame_bytes_max, RESPONSE_TIMEOUT);
+        Ok(ServerConnection(opened.await?))
     }
 
     /// Sends an encoded frame, and returns the response frame. The caller applies the timeout.
@@ -93,17 +86,9 @@ impl ServerConnection {
         shard: u16,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) -> anyhow::Result<Vec<u8>> {
-        self.call(opcode, |out, correlation| {
+        let response = self.0.call(|out, correlation| {
             FrameBuilder::new().request(out, opcode, shard, correlation, &[], build);
-        })
-        .await
-    }
-
-    async fn call(
-        &mut self,
-        opcode: Opcode,
-        encode: impl FnOnce(&mut Vec<u8>, u64),
-    ) -> anyhow::Result<Vec<u8>> {
-        with_timeout(RESPONSE_TIMEOUT, self.0.call(encode)).await.context(opcode.name())
+        });
+        with_timeout(RESPONSE_TIMEOUT, response).await.context(opcode.name())
     }
 }
