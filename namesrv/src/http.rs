@@ -6,7 +6,6 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmq_service::http::StatusReporter;
 use std::sync::Arc;
@@ -27,37 +26,33 @@ impl Collector for NamesrvMetrics {
             (state.service.counters, state.service.sizes())
         };
         let expiry = self.0.peer_dialer.tls().map_or(0, |tls| tls.certificate_expiry_unix_s());
-        let gauges: [(&str, &str, usize); 6] = [
-            ("ringmq_namesrv_brokers", "Registered brokers, including slaves.", sizes.brokers),
-            (
-                "ringmq_namesrv_brokers_away",
-                "Known brokers that are offline.",
-                sizes.offline_brokers,
-            ),
-            ("ringmq_namesrv_topics", "Topics that at least one broker has.", sizes.topics),
-            (
-                "ringmq_namesrv_subscriptions",
-                "Subscriptions to topics, over all connections.",
-                sizes.subscriptions,
-            ),
-            ("ringmq_namesrv_connections", "Connections open.", counters.connections),
-            (
-                "ringmq_certificate_expiry_seconds",
-                "Expiry time of the certificate as a Unix timestamp; 0 if there is none.",
-                usize::try_from(expiry).unwrap_or_default(),
-            ),
-        ];
-        for (name, help, value) in gauges {
-            let gauge = ConstGauge::new(value as i64);
-            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
-        }
+        let mut gauge = |name: &str, help: &str, value: usize| {
+            let mut out = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            out.encode_gauge(&(value as i64))
+        };
+        gauge("ringmq_namesrv_brokers", "Registered brokers, including slaves.", sizes.brokers)?;
+        gauge(
+            "ringmq_namesrv_brokers_away",
+            "Known brokers that are offline.",
+            sizes.offline_brokers,
+        )?;
+        gauge("ringmq_namesrv_topics", "Topics that at least one broker has.", sizes.topics)?;
+        gauge(
+            "ringmq_namesrv_subscriptions",
+            "Subscriptions to topics, over all connections.",
+            sizes.subscriptions,
+        )?;
+        gauge("ringmq_namesrv_connections", "Connections open.", counters.connections)?;
+        gauge(
+            "ringmq_certificate_expiry_seconds",
+            "Expiry time of the certificate as a Unix timestamp; 0 if there is none.",
+            usize::try_from(expiry).unwrap_or_default(),
+        )?;
         if let Some(controller) = &self.0.controller {
             let is_leader = controller.leader_if_committing() == Some(controller.node_id());
-            let gauge = ConstGauge::new(i64::from(is_leader));
-            let name = "ringmq_controller_is_leader";
             let help = "1 if this name server is the controller leader. Without a leader, no \
                         master can be elected.";
-            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+            gauge("ringmq_controller_is_leader", help, usize::from(is_leader))?;
             // The label tells apart the installations that one Prometheus watches. A name server has
             // no group before it has joined one.
             let group = controller.with_table(|table| table.group);
@@ -83,12 +78,7 @@ impl Collector for NamesrvMetrics {
             let counter = ConstCounter::new(controller.with_table(|table| table.elections));
             let name = "ringmq_controller_elections";
             let help = "Master elections since the controller was first started.";
-            counter.encode(encoder.encode_descriptor(
-                name,
-                help,
-                None,
-                counter.metric_type(),
-            )?)?;
+            counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         let counts: [(&str, &str, u64); 4] = [
             ("ringmq_namesrv_requests", "Requests received.", counters.requests),
@@ -102,12 +92,7 @@ impl Collector for NamesrvMetrics {
         ];
         for (name, help, value) in counts {
             let counter = ConstCounter::new(value);
-            counter.encode(encoder.encode_descriptor(
-                name,
-                help,
-                None,
-                counter.metric_type(),
-            )?)?;
+            counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         Ok(())
     }

@@ -8,7 +8,6 @@ use super::shared::{ControlPlaneState, PublishedMetrics, ShardLatencies};
 use hdrhistogram::Histogram;
 use ringmq_core::discard::DiscardReason;
 use ringmq_core::{FilterFunctionStats, UnreadExpiry};
-use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Prometheus type of a metric.
@@ -25,7 +24,7 @@ pub enum MetricKind {
 }
 
 /// Name, type and help text of one metric, and the source of its value.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub struct BrokerMetric {
     /// Name of its samples, without the `_sum`, `_count` and `_bucket` of histograms.
     pub name: &'static str,
@@ -34,12 +33,6 @@ pub struct BrokerMetric {
     /// Help text.
     pub help: &'static str,
     pub(super) source: MetricSource,
-}
-
-impl fmt::Debug for BrokerMetric {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({:?})", self.name, self.kind)
-    }
 }
 
 /// A consumer group's lag on one topic, summed over all shards.
@@ -52,7 +45,7 @@ pub(super) struct GroupTopicLagTotal {
 }
 
 /// Where a scrape reads the value of a metric.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) enum MetricSource {
     Shard(fn(&PublishedMetrics) -> u64),
     Latency(fn(&ShardLatencies) -> &Histogram<u64>),
@@ -73,12 +66,24 @@ pub(super) enum MetricSource {
     Build,
 }
 
+const fn counter_from(
+    name: &'static str,
+    help: &'static str,
+    source: MetricSource,
+) -> BrokerMetric {
+    BrokerMetric { name, kind: MetricKind::Counter, help, source }
+}
+
+const fn gauge_from(name: &'static str, help: &'static str, source: MetricSource) -> BrokerMetric {
+    BrokerMetric { name, kind: MetricKind::Gauge, help, source }
+}
+
 const fn counter(
     name: &'static str,
     help: &'static str,
     source: fn(&PublishedMetrics) -> u64,
 ) -> BrokerMetric {
-    BrokerMetric { name, kind: MetricKind::Counter, help, source: MetricSource::Shard(source) }
+    counter_from(name, help, MetricSource::Shard(source))
 }
 
 const fn function_counter(
@@ -86,7 +91,7 @@ const fn function_counter(
     help: &'static str,
     source: fn(&FilterFunctionStats) -> u64,
 ) -> BrokerMetric {
-    BrokerMetric { name, kind: MetricKind::Counter, help, source: MetricSource::Function(source) }
+    counter_from(name, help, MetricSource::Function(source))
 }
 
 const fn gauge(
@@ -94,7 +99,7 @@ const fn gauge(
     help: &'static str,
     source: fn(&PublishedMetrics) -> u64,
 ) -> BrokerMetric {
-    BrokerMetric { name, kind: MetricKind::Gauge, help, source: MetricSource::Shard(source) }
+    gauge_from(name, help, MetricSource::Shard(source))
 }
 
 const fn histogram(
@@ -110,7 +115,7 @@ const fn broker_gauge(
     help: &'static str,
     source: fn(&ControlPlaneState) -> i64,
 ) -> BrokerMetric {
-    BrokerMetric { name, kind: MetricKind::Gauge, help, source: MetricSource::BrokerGauge(source) }
+    gauge_from(name, help, MetricSource::BrokerGauge(source))
 }
 
 const fn broker_counter(
@@ -118,12 +123,7 @@ const fn broker_counter(
     help: &'static str,
     source: fn(&ControlPlaneState) -> &AtomicU64,
 ) -> BrokerMetric {
-    BrokerMetric {
-        name,
-        kind: MetricKind::Counter,
-        help,
-        source: MetricSource::BrokerCounter(source),
-    }
+    counter_from(name, help, MetricSource::BrokerCounter(source))
 }
 
 /// Every metric, in the order of a scrape.
@@ -189,13 +189,12 @@ pub const METRICS: &[BrokerMetric] = &[
          slave, its own; on a learner, the time that a promotion would lose.",
         |p| p.stats.replica_lag_ms / 1000,
     ),
-    BrokerMetric {
-        name: "ringmq_slow_replica_write_seconds",
-        kind: MetricKind::Gauge,
-        help: "On a master: how long a write takes on the `replica` whose disk is much slower than \
-               the others, if there is one.",
-        source: MetricSource::SlowReplica,
-    },
+    gauge_from(
+        "ringmq_slow_replica_write_seconds",
+        "On a master: how long a write takes on the `replica` whose disk is much slower than \
+         the others, if there is one.",
+        MetricSource::SlowReplica,
+    ),
     counter(
         "ringmq_replicated_bytes_total",
         "Log bytes sent to slaves or replicated from the master.",
@@ -267,13 +266,12 @@ pub const METRICS: &[BrokerMetric] = &[
         |p| p.stats.popped_unmatched_discarded,
     ),
     gauge("ringmq_registered_clients", "Registered clients.", |p| p.stats.clients),
-    BrokerMetric {
-        name: "ringmq_group_members_left_total",
-        kind: MetricKind::Counter,
-        help: "Members that left their consumer group: closed, rebalanced, failed, or lost without \
-               notice.",
-        source: MetricSource::MembersLeft,
-    },
+    counter_from(
+        "ringmq_group_members_left_total",
+        "Members that left their consumer group: closed, rebalanced, failed, or lost without \
+         notice.",
+        MetricSource::MembersLeft,
+    ),
     gauge("ringmq_reply_inboxes", "Request-reply inboxes.", |p| p.stats.inboxes),
     gauge("ringmq_waiting_replies", "Replies waiting to be fetched by their producers.", |p| {
         p.stats.waiting_replies
@@ -327,12 +325,11 @@ pub const METRICS: &[BrokerMetric] = &[
         "Records requested by consumers that could not be read from disk.",
         |p| p.stats.failed_reads,
     ),
-    BrokerMetric {
-        name: "ringmq_failing_readers",
-        kind: MetricKind::Gauge,
-        help: "Shards on which a disk read of this `reader` has hung for 5 s, or has failed in the last 35 s.",
-        source: MetricSource::FailingReaders,
-    },
+    gauge_from(
+        "ringmq_failing_readers",
+        "Shards on which a disk read of this `reader` has hung for 5 s, or has failed in the last 35 s.",
+        MetricSource::FailingReaders,
+    ),
     counter(
         "ringmq_queues_set_back_total",
         "Queues that had fewer messages at startup than consumers had read: the data directory was \
@@ -366,12 +363,11 @@ pub const METRICS: &[BrokerMetric] = &[
     function_counter("ringmq_function_calls_total", "Calls of a filter function.", |f| f.calls),
     function_counter("ringmq_function_matches_total", "Calls that returned TRUE.", |f| f.matches),
     function_counter("ringmq_function_fuel_total", "Fuel that the calls used.", |f| f.fuel),
-    BrokerMetric {
-        name: "ringmq_function_faults_total",
-        kind: MetricKind::Counter,
-        help: "Calls that failed, by `kind`. They counted as matches.",
-        source: MetricSource::FunctionFaults,
-    },
+    counter_from(
+        "ringmq_function_faults_total",
+        "Calls that failed, by `kind`. They counted as matches.",
+        MetricSource::FunctionFaults,
+    ),
     counter(
         "ringmq_function_missing_total",
         "Fetches and pops that were rejected because a function is missing or disabled.",
@@ -444,21 +440,19 @@ pub const METRICS: &[BrokerMetric] = &[
          that waited for a topic's first group, and dead letters that were not handled.",
         |p| p.stats.expired_unread,
     ),
-    BrokerMetric {
-        name: "ringmq_discarded_messages_total",
-        kind: MetricKind::Counter,
-        help: "Messages that this broker removed, by `reason`: command, retention, cancelled, \
-               moved, deleted, conflict or lost.",
-        source: MetricSource::ByDiscardReason(|p, reason| Some(p.stats.discarded.count(reason))),
-    },
-    BrokerMetric {
-        name: "ringmq_trash_messages",
-        kind: MetricKind::Gauge,
-        help: "Messages in the trash, by `reason`: moved, deleted, conflict or lost.",
-        source: MetricSource::ByDiscardReason(|p, reason| {
+    counter_from(
+        "ringmq_discarded_messages_total",
+        "Messages that this broker removed, by `reason`: command, retention, cancelled, \
+         moved, deleted, conflict or lost.",
+        MetricSource::ByDiscardReason(|p, reason| Some(p.stats.discarded.count(reason))),
+    ),
+    gauge_from(
+        "ringmq_trash_messages",
+        "Messages in the trash, by `reason`: moved, deleted, conflict or lost.",
+        MetricSource::ByDiscardReason(|p, reason| {
             reason.goes_to_trash().then(|| p.stats.trashed.count(reason))
         }),
-    },
+    ),
     counter("ringmq_snapshots_total", "Snapshots of the state written.", |p| p.stats.snapshots),
     gauge("ringmq_timers_pending", "Delayed messages that are not yet due.", |p| {
         p.stats.timers_pending
@@ -524,81 +518,71 @@ pub const METRICS: &[BrokerMetric] = &[
         "Latest messages in compacted topics that are corrupt on disk.",
         |p| p.stats.compacted_lost,
     ),
-    BrokerMetric {
-        name: "rocketmq_consumer_lag_messages",
-        kind: MetricKind::Gauge,
-        help: "Consumer lag: messages that a group has not consumed, before filtering. Reported \
-               only for the groups with the highest or the oldest lag.",
-        source: MetricSource::Lag(|lag, _| lag.messages as f64),
-    },
-    BrokerMetric {
-        name: "rocketmq_consumer_ready_messages",
-        kind: MetricKind::Gauge,
-        help: "Unconsumed messages that are ready for delivery: neither sent to a member nor \
-               popped and invisible.",
-        source: MetricSource::Lag(|lag, _| lag.messages.saturating_sub(lag.in_flight) as f64),
-    },
-    BrokerMetric {
-        name: "rocketmq_consumer_inflight_messages",
-        kind: MetricKind::Gauge,
-        help: "Unconsumed messages in flight: sent to a member and not committed, or popped.",
-        source: MetricSource::Lag(|lag, _| lag.in_flight as f64),
-    },
-    BrokerMetric {
-        name: "ringmq_consumer_lag_seconds",
-        kind: MetricKind::Gauge,
-        help: "Age of the oldest unconsumed message.",
-        source: MetricSource::Lag(|lag, now_ms| match lag.oldest_ms {
+    gauge_from(
+        "rocketmq_consumer_lag_messages",
+        "Consumer lag: messages that a group has not consumed, before filtering. Reported \
+         only for the groups with the highest or the oldest lag.",
+        MetricSource::Lag(|lag, _| lag.messages as f64),
+    ),
+    gauge_from(
+        "rocketmq_consumer_ready_messages",
+        "Unconsumed messages that are ready for delivery: neither sent to a member nor \
+         popped and invisible.",
+        MetricSource::Lag(|lag, _| lag.messages.saturating_sub(lag.in_flight) as f64),
+    ),
+    gauge_from(
+        "rocketmq_consumer_inflight_messages",
+        "Unconsumed messages in flight: sent to a member and not committed, or popped.",
+        MetricSource::Lag(|lag, _| lag.in_flight as f64),
+    ),
+    gauge_from(
+        "ringmq_consumer_lag_seconds",
+        "Age of the oldest unconsumed message.",
+        MetricSource::Lag(|lag, now_ms| match lag.oldest_ms {
             0 => 0.0,
             oldest_ms => (now_ms - oldest_ms).max(0) as f64 / 1e3,
         }),
-    },
-    BrokerMetric {
-        name: "ringmq_consumer_expiry_seconds",
-        kind: MetricKind::Gauge,
-        help: "Time until a group can lose its oldest unread message. Reported in the last quarter \
-               of the retention time, and with the default retention only while space runs low.",
-        source: MetricSource::Expiry(|it| it.time_left_ms.map(|ms| ms as f64 / 1e3)),
-    },
-    BrokerMetric {
-        name: "ringmq_consumer_expired_messages",
-        kind: MetricKind::Gauge,
-        help: "Messages that expired before a group had finished them. Reported for a day, and \
-               until the group has moved past them.",
-        source: MetricSource::Expiry(|it| (it.expired > 0).then_some(it.expired as f64)),
-    },
-    BrokerMetric {
-        name: "ringmq_consumer_recent_attempts",
-        kind: MetricKind::Gauge,
-        help: "A group's delivery attempts of the last 20 to 40 s in which it was active, or its \
-               last 10 to 20. It is 0 after 10 idle minutes.",
-        source: MetricSource::Lag(|lag, _| lag.attempts.total as f64),
-    },
-    BrokerMetric {
-        name: "ringmq_consumer_recent_failures",
-        kind: MetricKind::Gauge,
-        help: "Those of the recent attempts that failed.",
-        source: MetricSource::Lag(|lag, _| lag.attempts.failed as f64),
-    },
+    ),
+    gauge_from(
+        "ringmq_consumer_expiry_seconds",
+        "Time until a group can lose its oldest unread message. Reported in the last quarter \
+         of the retention time, and with the default retention only while space runs low.",
+        MetricSource::Expiry(|it| it.time_left_ms.map(|ms| ms as f64 / 1e3)),
+    ),
+    gauge_from(
+        "ringmq_consumer_expired_messages",
+        "Messages that expired before a group had finished them. Reported for a day, and \
+         until the group has moved past them.",
+        MetricSource::Expiry(|it| (it.expired > 0).then_some(it.expired as f64)),
+    ),
+    gauge_from(
+        "ringmq_consumer_recent_attempts",
+        "A group's delivery attempts of the last 20 to 40 s in which it was active, or its \
+         last 10 to 20. It is 0 after 10 idle minutes.",
+        MetricSource::Lag(|lag, _| lag.attempts.total as f64),
+    ),
+    gauge_from(
+        "ringmq_consumer_recent_failures",
+        "Those of the recent attempts that failed.",
+        MetricSource::Lag(|lag, _| lag.attempts.failed as f64),
+    ),
     BrokerMetric {
         name: "ringmq_timer_lateness_seconds",
         kind: MetricKind::Histogram,
         help: "Time between a delayed message's due time and its delivery.",
         source: MetricSource::TimerLateness,
     },
-    BrokerMetric {
-        name: "ringmq_shard_failed",
-        kind: MetricKind::Gauge,
-        help: "1 when the shard stopped writing after a disk error.",
-        source: MetricSource::ShardFlags(ControlPlaneState::failed_shards),
-    },
-    BrokerMetric {
-        name: "ringmq_shard_refuses_messages",
-        kind: MetricKind::Gauge,
-        help: "1 while the shard rejects messages because its disk is full or its slaves are \
-               unreachable.",
-        source: MetricSource::ShardFlags(ControlPlaneState::rejecting_shards),
-    },
+    gauge_from(
+        "ringmq_shard_failed",
+        "1 when the shard stopped writing after a disk error.",
+        MetricSource::ShardFlags(ControlPlaneState::failed_shards),
+    ),
+    gauge_from(
+        "ringmq_shard_refuses_messages",
+        "1 while the shard rejects messages because its disk is full or its slaves are \
+         unreachable.",
+        MetricSource::ShardFlags(ControlPlaneState::rejecting_shards),
+    ),
     broker_gauge(
         "ringmq_disk_free_bytes",
         "Bytes free on the disk of the data directory, or on the fullest of several.",
@@ -614,12 +598,11 @@ pub const METRICS: &[BrokerMetric] = &[
         "Files in which this replica saved messages before it truncated its log.",
         |s| s.truncated_files.load(Ordering::Relaxed),
     ),
-    BrokerMetric {
-        name: "ringmq_peer_wait_seconds",
-        kind: MetricKind::Gauge,
-        help: "How long this master has waited to catch up, for each `peer` that it has yet to read.",
-        source: MetricSource::AwaitedPeers,
-    },
+    gauge_from(
+        "ringmq_peer_wait_seconds",
+        "How long this master has waited to catch up, for each `peer` that it has yet to read.",
+        MetricSource::AwaitedPeers,
+    ),
     broker_counter("ringmq_transfer_bytes_total", "Bytes sent from file to socket.", |s| {
         &s.file_to_socket_bytes
     }),
@@ -653,12 +636,11 @@ pub const METRICS: &[BrokerMetric] = &[
         "Name servers that the broker's settings or discovery endpoint list.",
         |s| s.namesrv_hosts.load(Ordering::Relaxed),
     ),
-    BrokerMetric {
-        name: "ringmq_certificate_expiry_seconds",
-        kind: MetricKind::Gauge,
-        help: "Expiry time of the broker's certificate as a Unix timestamp; 0 if there is none.",
-        source: MetricSource::Certificate,
-    },
+    gauge_from(
+        "ringmq_certificate_expiry_seconds",
+        "Expiry time of the broker's certificate as a Unix timestamp; 0 if there is none.",
+        MetricSource::Certificate,
+    ),
     BrokerMetric {
         name: "ringmq_build_info",
         kind: MetricKind::BuildInfo,
