@@ -16,12 +16,9 @@ impl BrokerConfig {
         };
         name("cluster", &self.cluster)?;
         name("broker", &self.broker)?;
-        if self.max_moves == 0 {
-            return reject("max_moves", "at least 1 is required".to_owned());
-        }
-        if self.move_freeze < Duration::from_millis(10) {
-            return reject("move_freeze", "at least 10ms are required".to_owned());
-        }
+        require(self.max_moves > 0, "max_moves", "at least 1 is required")?;
+        let (ten_ms, second) = (Duration::from_millis(10), Duration::from_secs(1));
+        require(self.move_freeze >= ten_ms, "move_freeze", "at least 10ms are required")?;
         self.namesrv_endpoint()?;
         if let Some(address) = self.name_servers().iter().find(|address| !is_address(address)) {
             let reason = match is_url(address) {
@@ -54,16 +51,19 @@ impl BrokerConfig {
             return reject("cluster_key_file", reason.to_owned());
         }
         let unit = self.unit_bytes.0;
-        if !(64 << 10..=16 << 20).contains(&unit) || !unit.is_multiple_of(4096) {
-            return reject("unit_bytes", "64 KiB to 16 MiB, in steps of 4 KiB".to_owned());
-        }
         let segment = self.segment_bytes.0;
-        if segment < 1 << 20 || !segment.is_multiple_of(4096) || segment > 16 << 30 {
-            return reject("segment_bytes", "1 MiB to 16 GiB, in steps of 4 KiB".to_owned());
-        }
         let first = self.first_segment_bytes.0;
-        if first < 64 << 10 || !first.is_multiple_of(4096) {
-            return reject("first_segment_bytes", "at least 64 KiB, in steps of 4 KiB".to_owned());
+        for (key, bytes, range, reason) in [
+            ("unit_bytes", unit, 64 << 10..=16 << 20, "64 KiB to 16 MiB, in steps of 4 KiB"),
+            ("segment_bytes", segment, 1 << 20..=16 << 30, "1 MiB to 16 GiB, in steps of 4 KiB"),
+            (
+                "first_segment_bytes",
+                first,
+                64 << 10..=u64::MAX,
+                "at least 64 KiB, in steps of 4 KiB",
+            ),
+        ] {
+            require(range.contains(&bytes) && bytes.is_multiple_of(4096), key, reason)?;
         }
         if segment < 2 * unit {
             let max = ByteSize(segment / 2).show();
@@ -74,70 +74,37 @@ impl BrokerConfig {
             let max = ByteSize(limits::FRAME_BYTES_MAX as u64).show();
             return reject("max_frame_bytes", format!("64 KiB to {max}, the protocol's bound"));
         }
-        if self.transfer_threads > 64 {
-            return reject("transfer_threads", "at most 64".to_owned());
-        }
-        if self.transfer_bytes.0 < 1 << 20 {
-            return reject("transfer_bytes", "at least 1 MiB".to_owned());
-        }
-        if self.transfer_pause > Duration::from_secs(1) {
-            return reject(
-                "transfer_pause",
-                "at most 1 s, because consumers wait meanwhile".to_owned(),
-            );
-        }
-        if self.disk_timeout < Duration::from_secs(1) {
-            return reject("disk_timeout", "at least 1 s, because disks may pause".to_owned());
-        }
-        let idle = Duration::from_millis(10)..=Duration::from_secs(60);
-        if !idle.contains(&self.idle_mark) {
-            return reject(
-                "idle_mark",
-                "10 ms to 1 min, because each record is a write".to_owned(),
-            );
-        }
-        let lookup = Duration::from_millis(10)..=Duration::from_secs(3600);
-        if !lookup.contains(&self.namesrv_lookup) {
-            return reject("namesrv_lookup", "10 ms to 1 h".to_owned());
-        }
-        if !lookup.contains(&self.namesrv_poll) {
-            return reject("namesrv_poll", "10 ms to 1 h".to_owned());
-        }
-        if self.namesrv_url_timeout.is_zero() {
-            return reject("namesrv_url_timeout", "must be above 0".to_owned());
-        }
-        let min = Duration::from_millis(10);
-        if self.transaction_check_interval < min {
-            return reject("transaction_check_interval", "at least 10 ms".to_owned());
-        }
-        if self.max_session_timeout < Duration::from_secs(1) {
-            return reject("max_session_timeout", "at least 1 s, the shortest session".to_owned());
-        }
-        if self.max_reply_bytes.0 < 5 << 20 {
-            return reject("max_reply_bytes", "at least 5 MiB".to_owned());
-        }
+        require(self.transfer_threads <= 64, "transfer_threads", "at most 64")?;
+        require(self.transfer_bytes.0 >= 1 << 20, "transfer_bytes", "at least 1 MiB")?;
+        let reason = "at most 1 s, because consumers wait meanwhile";
+        require(self.transfer_pause <= second, "transfer_pause", reason)?;
+        let reason = "at least 1 s, because disks may pause";
+        require(self.disk_timeout >= second, "disk_timeout", reason)?;
+        let reason = "10 ms to 1 min, because each record is a write";
+        require((ten_ms..=60 * second).contains(&self.idle_mark), "idle_mark", reason)?;
+        let lookup = ten_ms..=3600 * second;
+        require(lookup.contains(&self.namesrv_lookup), "namesrv_lookup", "10 ms to 1 h")?;
+        require(lookup.contains(&self.namesrv_poll), "namesrv_poll", "10 ms to 1 h")?;
+        require(!self.namesrv_url_timeout.is_zero(), "namesrv_url_timeout", "must be above 0")?;
+        let interval = self.transaction_check_interval;
+        require(interval >= ten_ms, "transaction_check_interval", "at least 10 ms")?;
+        let reason = "at least 1 s, the shortest session";
+        require(self.max_session_timeout >= second, "max_session_timeout", reason)?;
+        require(self.max_reply_bytes.0 >= 5 << 20, "max_reply_bytes", "at least 5 MiB")?;
         if let Some(master) = self.master.as_ref().filter(|master| !is_address(master)) {
             return reject(
                 "master",
                 format!("{master:?} has no port; expected host:port, such as 127.0.0.1:10911"),
             );
         }
-        if self.min_in_sync == 0 || self.min_in_sync > 9 {
-            return reject("min_in_sync", "1 to 9".to_owned());
-        }
-        let heartbeat_range = Duration::from_millis(10)..=Duration::from_secs(10);
-        if !heartbeat_range.contains(&self.replica_beat) {
-            return reject("replica_beat", "10 ms to 10 s".to_owned());
-        }
-        if self.replica_silence < 2 * self.replica_beat {
-            return reject("replica_silence", "at least twice replica_beat".to_owned());
-        }
-        if self.disk_free_percent > 100 {
-            return reject("disk_free_percent", "at most 100".to_owned());
-        }
-        if !matches!(self.pin.as_deref(), None | Some("true" | "false")) {
-            return reject("pin", "auto, true or false".to_owned());
-        }
+        require((1..=9).contains(&self.min_in_sync), "min_in_sync", "1 to 9")?;
+        let beat = self.replica_beat;
+        require((ten_ms..=10 * second).contains(&beat), "replica_beat", "10 ms to 10 s")?;
+        let reason = "at least twice replica_beat";
+        require(self.replica_silence >= 2 * beat, "replica_silence", reason)?;
+        require(self.disk_free_percent <= 100, "disk_free_percent", "at most 100")?;
+        let is_known = matches!(self.pin.as_deref(), None | Some("true" | "false"));
+        require(is_known, "pin", "auto, true or false")?;
         self.check_functions()?;
         let positive = [
             ("units_in_flight", self.units_in_flight),
@@ -165,9 +132,11 @@ impl BrokerConfig {
             ("max_inboxes", self.max_inboxes),
             ("max_waiting_replies", self.max_waiting_replies),
         ];
-        match positive.into_iter().find(|(_, value)| *value == 0) {
-            Some((key, _)) => reject(key, "must be above 0".to_owned()),
-            None => Ok(()),
-        }
+        positive.into_iter().try_for_each(|(key, value)| require(value > 0, key, "must be above 0"))
     }
+}
+
+/// Rejects the setting `key` unless the condition holds.
+pub(super) fn require(holds: bool, key: &'static str, reason: &str) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { Err(ConfigError::Rejected { key, reason: reason.to_owned() }) }
 }

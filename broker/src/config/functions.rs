@@ -1,5 +1,6 @@
 //! Validates the settings of filter functions, and converts them for the shards.
 
+use super::check::require;
 use super::{BrokerConfig, ConfigError, OnOff};
 use ringmq_core::{CallLimits, FilterFunctionConfig};
 use ringmq_schema::limits::{BODY_BYTES_MAX, FUNCTION_BYTES_MAX};
@@ -20,9 +21,7 @@ impl BrokerConfig {
             ("function_fuel", self.function_fuel.into(), 1..=100_000_000, "1 to 100000000"),
             ("function_share", self.function_share.into(), 1..=90, "1 to 90"),
         ] {
-            if !range.contains(&value) {
-                return Err(ConfigError::Rejected { key, reason: reason.to_owned() });
-            }
+            require(range.contains(&value), key, reason)?;
         }
         Ok(())
     }
