@@ -1,6 +1,5 @@
 //! Tests of a broker process through its wire protocol.
 
 mod bad_input;
-mod control;
 mod serve;
 mod wire;

@@ -28,6 +28,8 @@ mod routes;
 mod scrape;
 mod session;
 mod shared;
+#[cfg(test)]
+mod tests;
 mod topics;
 mod users;
 

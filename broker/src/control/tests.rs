@@ -1,8 +1,6 @@
 //! The control plane with real name servers and real HTTP.
 
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
-
-use ringmq_broker::control::{ControlPlane, ControlPlaneConfig, ControlPlaneState, METRICS};
+use super::{ControlPlane, ControlPlaneConfig, ControlPlaneState, METRICS};
 use ringmq_core::election::LocalReplica;
 use ringmq_core::peer::TopicSettings;
 use ringmq_core::route::{TopicChange, TopicRoutes};
