@@ -152,7 +152,7 @@ pub(super) async fn keep_links_to_host(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_namesrv::{NameServer, NamesrvConfig};
+    use crate::control::tests::start_name_server;
     use ringmq_test_support::WAIT_TIMEOUT;
     use std::sync::Mutex;
     use std::time::Duration;
@@ -185,12 +185,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_broker_registers_at_every_resolved_address_and_once_at_each_name_server() {
-        let start = || {
-            let listen = "127.0.0.1:0".parse().unwrap();
-            NameServer::start(NamesrvConfig { listen, data_dir: None, ..NamesrvConfig::default() })
-                .unwrap()
-        };
-        let servers = [start(), start(), start()];
+        let servers = ["127.0.0.1:0"; 3].map(start_name_server);
         let at = |numbers: &[usize]| numbers.iter().map(|n| servers[*n].address()).collect();
         let dns_records: Arc<Mutex<Vec<SocketAddr>>> = Arc::new(Mutex::new(at(&[0, 1])));
         let records = dns_records.clone();

@@ -1,9 +1,8 @@
 //! The control plane with real name servers and real HTTP.
 
+use super::topics::tests::change;
 use super::{ControlPlane, ControlPlaneConfig, ControlPlaneState, METRICS};
-use ringmq_core::election::LocalReplica;
-use ringmq_core::peer::TopicSettings;
-use ringmq_core::route::{TopicChange, TopicRoutes};
+use ringmq_core::route::TopicRoutes;
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_test_support::WAIT_TIMEOUT;
 use std::io::{Read, Write};
@@ -11,7 +10,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-fn start_name_server(listen: &str) -> NameServerHandle {
+pub(super) fn start_name_server(listen: &str) -> NameServerHandle {
     let listen = listen.parse().unwrap();
     // No test waits for an expiry, and a busy machine must not cause one.
     let config =
@@ -20,52 +19,14 @@ fn start_name_server(listen: &str) -> NameServerHandle {
 }
 
 fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlPlaneConfig {
-    ControlPlaneConfig {
-        learner: None,
-        local_address: None,
-        peers_file: None,
-        data_dir_id: 1,
-        cluster: "test".to_owned(),
-        broker: broker.to_owned(),
-        broker_id: 0,
-        identity: LocalReplica {
-            replica_number: 0,
-            incarnation: 1,
-            is_configured_master: true,
-            is_master: true,
-            has_had_complete_log: true,
-        },
-        elected: None,
-        lease_ms: 1_000,
-        advertise: "127.0.0.1:10911".to_owned(),
-        incarnation_id: 7,
-        shards: 2,
-        namesrv: name_servers.iter().map(ToString::to_string).collect(),
-        namesrv_dns_interval: Duration::from_secs(5),
-        endpoint: None,
-        namesrv_poll: Duration::from_secs(120),
-        http_listen: None,
-        metrics_token: None,
-        runtime: "io_uring",
-        dial: Default::default(),
-    }
+    let namesrv = name_servers.iter().map(ToString::to_string).collect();
+    ControlPlaneConfig { broker: broker.to_owned(), namesrv, ..ControlPlaneConfig::sample() }
 }
 
 fn ready_shared_state() -> Arc<ControlPlaneState> {
     let shared = Arc::new(ControlPlaneState::new(2));
     shared.set_ready(true);
     shared
-}
-
-fn topic_change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange {
-    let settings = TopicSettings {
-        name: name.to_owned(),
-        read_queues: 8,
-        write_queues: 8,
-        permission: 6,
-        ..TopicSettings::default()
-    };
-    TopicChange { id, version, settings, deleted }
 }
 
 /// Polls the shard's route updates until one satisfies `predicate`.
@@ -111,9 +72,9 @@ fn brokers_get_route_updates_as_peers_join_and_leave() {
     let control_a = ControlPlane::start(config("a", &[server.address()]), a.clone()).unwrap();
     let control_b = ControlPlane::start(config("b", &[server.address()]), b.clone()).unwrap();
     a.watch_routes("orders".to_owned(), 1);
-    a.report_topic_change(topic_change("orders", 3, 1, false));
+    a.report_topic_change(change("orders", 3, 1, false));
     wait_for_routes(&a, 1, "a's own route", |routes| broker_names(routes) == ["a"]);
-    b.report_topic_change(topic_change("orders", 9, 1, false));
+    b.report_topic_change(change("orders", 9, 1, false));
     wait_for_routes(&a, 1, "both routes", |routes| {
         broker_names(routes) == ["a", "b"]
             && routes.brokers[1].topic == 9
@@ -122,9 +83,9 @@ fn brokers_get_route_updates_as_peers_join_and_leave() {
     // A shard that starts watching later gets the cached route.
     a.watch_routes("orders".to_owned(), 0);
     wait_for_routes(&a, 0, "the known route", |routes| broker_names(routes) == ["a", "b"]);
-    b.report_topic_change(topic_change("orders", 9, 2, true));
+    b.report_topic_change(change("orders", 9, 2, true));
     wait_for_routes(&a, 1, "the deletion", |routes| broker_names(routes) == ["a"]);
-    b.report_topic_change(topic_change("orders", 10, 3, false));
+    b.report_topic_change(change("orders", 10, 3, false));
     wait_for_routes(&a, 1, "the topic made again", |routes| broker_names(routes) == ["a", "b"]);
     // A drained broker leaves at once, and so does one that stops.
     b.set_ready(false);
@@ -145,18 +106,18 @@ fn one_of_two_name_servers_is_enough_and_one_that_returns_learns_all() {
     let addresses = [first.address(), second.address()];
     let a = ready_shared_state();
     let b = ready_shared_state();
-    a.report_topic_change(topic_change("t", 1, 1, false));
+    a.report_topic_change(change("t", 1, 1, false));
     let control_a = ControlPlane::start(config("a", &addresses), a.clone()).unwrap();
     let control_b = ControlPlane::start(config("b", &addresses), b.clone()).unwrap();
     b.watch_routes("t".to_owned(), 0);
     wait_for_routes(&b, 0, "a", |routes| broker_names(routes) == ["a"]);
     first.stop().unwrap();
-    b.report_topic_change(topic_change("t", 1, 1, false));
+    b.report_topic_change(change("t", 1, 1, false));
     wait_for_routes(&b, 0, "both by the second", |routes| broker_names(routes) == ["a", "b"]);
     // Both name servers are gone: the known routes stay, and no shard gets an update.
     second.stop().unwrap();
     let returned = start_name_server(&addresses[0].to_string());
-    a.report_topic_change(topic_change("t", 1, 2, true));
+    a.report_topic_change(change("t", 1, 2, true));
     wait_for_routes(&b, 0, "the change by the one that returned", |routes| {
         broker_names(routes) == ["b"]
     });
@@ -172,12 +133,8 @@ fn a_registration_of_many_frames_arrives_complete() {
     let a = ready_shared_state();
     let b = ready_shared_state();
     for id in 1..=TOPICS {
-        a.report_topic_change(topic_change(
-            &format!("topic-with-a-long-name-{id:08}"),
-            id,
-            u64::from(id),
-            false,
-        ));
+        let name = format!("topic-with-a-long-name-{id:08}");
+        a.report_topic_change(change(&name, id, u64::from(id), false));
     }
     let last = format!("topic-with-a-long-name-{TOPICS:08}");
     b.watch_routes(last.clone(), 1);
