@@ -75,7 +75,6 @@ fn the_memory_of_a_grown_tail_cache_goes_back_to_the_system() {
     });
 }
 
-#[allow(clippy::unwrap_used)] // A failure here is the test's.
 fn assert_cache_grows_and_shrinks(body_bytes: usize) {
     let dir = BrokerProcess::temp_dir();
     let flags = [

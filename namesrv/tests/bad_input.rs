@@ -1,7 +1,5 @@
 //! Any input from the network gets a clear error, and the server continues (promise: no-trust).
 
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
-
 use crate::peer::{NamesrvTestClient, config, expected_route, start, topic};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::connection::{Hello, HelloArgs, Ping, PingAnswer, PingArgs};

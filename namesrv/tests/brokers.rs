@@ -1,7 +1,5 @@
 //! Broker registration, changes, expiry and unregistration, and the routes pushed to subscribers.
 
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
-
 use crate::peer;
 use crate::peer::{NamesrvTestClient, config, expected_route, hash, start, topic};
 use ringmq_namesrv::NamesrvConfig;

@@ -1,6 +1,5 @@
 //! Which brokers of a replica set are listed: none of another cluster, and a master that is missing.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
 use crate::peer::{NamesrvTestClient, ReceivedFrame, config, start, topic};
 use crate::quorum::broker::{FakeBrokerState, broker_state, register_and_wait};

@@ -1,6 +1,5 @@
 //! Three name server processes elect the master of a replica set.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
 use crate::quorum::broker::{
     FakeBroker, FakeBrokerState, broker_state, send_registration, start_brokers, step_down,

@@ -1,6 +1,5 @@
 //! Invalid and excessive requests to a single-node controller.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
 use crate::quorum::client::{ControllerTestClient, DecodedSetEntry, error_message};
 use crate::quorum::wait_until;

@@ -1,6 +1,5 @@
 //! The controller on a slow network, at new addresses, and when it cannot commit.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
 use crate::quorum::broker::{
     FakeBroker, FakeBrokerState, broker_state, register_and_wait, start_brokers,

@@ -1,6 +1,5 @@
 //! The controller after a crash in the middle of a change, and after the loss of disks.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
 use crate::quorum::broker::{
     FakeBrokerState, broker_state, register_and_wait, send_registration, start_brokers, step_down,

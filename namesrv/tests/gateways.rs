@@ -1,7 +1,5 @@
 //! Clients of RocketMQ at the port of the name server.
 
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
-
 use crate::peer::{NamesrvTestClient, RESPONSE_TIMEOUT, config, start};
 use ringmq_schema::error::Status;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,4 +1,5 @@
 //! Tests of the name server and its controller, over the wire protocol.
+#![allow(clippy::unwrap_used, unreachable_pub)] // A test says what went wrong by panicking.
 
 mod bad_input;
 mod brokers;

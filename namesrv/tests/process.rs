@@ -1,7 +1,5 @@
 //! The binary: ready line, settings, signals, health.
 
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
-
 use ringmq_test_kit::{CommandOutput, ServerProcess};
 use std::io::{Read, Write};
 use std::net::TcpStream;

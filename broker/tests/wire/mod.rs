@@ -1,5 +1,4 @@
 //! A small blocking client, which shares only the schema with the broker, and broker processes.
-#![allow(unreachable_pub, clippy::unwrap_used)]
 
 use ringmq_schema::admin::{
     CreateGroup, CreateGroupArgs, CreateTopic, CreateTopicArgs, GroupAnswer, Topic, TopicAnswer,

@@ -1,7 +1,5 @@
 //! A peer of the name server over real TCP, for tests. It sends one request at a time.
 
-#![allow(clippy::unwrap_used, unreachable_pub)] // Tests panic.
-
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs, Refusal};

@@ -1,6 +1,5 @@
 //! Name server processes with a controller, and brokers that speak its protocol and store nothing.
-
-#![allow(clippy::unwrap_used, dead_code, unreachable_pub)] // Tests panic; not every test uses everything.
+#![allow(dead_code)] // Not every test uses everything.
 
 pub mod broker;
 pub mod client;
