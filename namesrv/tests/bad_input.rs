@@ -2,18 +2,19 @@
 
 use crate::peer::{NamesrvTestClient, config, expected_route, start, topic};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
+use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs, Ping, PingAnswer, PingArgs};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::{self, FrameHeader, HEADER_BYTES};
+use ringmq_schema::frame::{self, ANY_SHARD, FrameHeader, HEADER_BYTES};
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::route::{QueryRoute, QueryRouteArgs};
 use ringmq_schema::zerocopy::IntoBytes;
 use ringmq_test_kit::WAIT_TIMEOUT;
 use std::io::Write;
 use std::time::Duration;
 
 fn raw_frame(code: u16, table: &[u8], records: &[u8]) -> Vec<u8> {
-    let header =
-        FrameHeader::new(code, 0, frame::ANY_SHARD, Status::Ok, 77, table.len(), records.len());
+    let header = FrameHeader::new(code, 0, ANY_SHARD, Status::Ok, 77, table.len(), records.len());
     let mut bytes = header.as_bytes().to_vec();
     bytes.extend_from_slice(table);
     bytes.resize(HEADER_BYTES + frame::padded_len(table.len()), 0);
@@ -48,7 +49,7 @@ fn bytes_that_are_no_frames_close_the_connection_with_a_reason() {
             peer.stream.write_all(&bytes).unwrap();
             let rejected = peer.read();
             assert_eq!(rejected.status, status);
-            assert!(rejected.error_message().contains(text), "{}", rejected.error_message());
+            rejected.assert_error_contains(text);
             peer.assert_closed();
         }
     }
@@ -99,7 +100,7 @@ fn invalid_requests_are_rejected_and_the_connection_stays_open() {
         peer.stream.write_all(&bytes).unwrap();
         let rejected = peer.read();
         assert_eq!((rejected.status, rejected.correlation), (status, 77));
-        assert!(rejected.error_message().contains(text), "{}", rejected.error_message());
+        rejected.assert_error_contains(text);
     }
     let rejected = peer.query_routes(&["a b"], false);
     assert_eq!(rejected.status, Status::BadName);
@@ -107,7 +108,7 @@ fn invalid_requests_are_rejected_and_the_connection_stays_open() {
     assert_eq!(rejected.status, Status::BadRequest);
     let rejected = peer.register("a", 1, &[topic("bad/name", 1)]);
     assert_eq!(rejected.status, Status::BadRequest);
-    assert!(rejected.error_message().contains("bad/name"), "{}", rejected.error_message());
+    rejected.assert_error_contains("bad/name");
     let pong = peer.call(Opcode::Ping, |fbb| Ping::create(fbb, &PingArgs { sent_ms: 5 }));
     assert_eq!(frame::read_table::<PingAnswer>(&pong.table).unwrap().sent_ms(), 5);
     server.stop().unwrap();
@@ -118,12 +119,7 @@ fn a_partial_frame_or_a_missing_hello_times_out() {
     let short = Duration::from_millis(100);
     let server = start(NamesrvConfig { handshake_timeout: short, ..config() });
     let mut silent = NamesrvTestClient::without_hello(&server);
-    let rejected = silent.read();
-    assert!(
-        rejected.error_message().contains("no Hello within 100ms"),
-        "{}",
-        rejected.error_message()
-    );
+    silent.read().assert_error_contains("no Hello within 100ms");
     silent.assert_closed();
     server.stop().unwrap();
     let server = start(NamesrvConfig { frame_timeout: short, ..config() });
@@ -131,12 +127,7 @@ fn a_partial_frame_or_a_missing_hello_times_out() {
     for end in [1, 10, HEADER_BYTES, HEADER_BYTES + 10] {
         let mut peer = NamesrvTestClient::new(&server);
         peer.stream.write_all(&frame[..end]).unwrap();
-        let rejected = peer.read();
-        assert!(
-            rejected.error_message().contains("rest of a frame"),
-            "{}",
-            rejected.error_message()
-        );
+        peer.read().assert_error_contains("rest of a frame");
         peer.assert_closed();
     }
     server.stop().unwrap();
@@ -171,12 +162,11 @@ fn limit_errors_name_the_limit() {
     let mut third = NamesrvTestClient::without_hello(&server);
     let rejected = third.read();
     assert_eq!(rejected.status, Status::TooManyConnections);
-    assert!(rejected.error_message().contains("has 2 connections"), "{}", rejected.error_message());
+    rejected.assert_error_contains("has 2 connections");
     third.assert_closed();
     let rejected = first.query_routes(&["a", "b", "c", "d"], false);
     assert_eq!(rejected.status, Status::TooMany);
-    let rejected = first.query_routes(&["a", "b", "c"], true);
-    assert!(rejected.error_message().contains("at most 2"), "{}", rejected.error_message());
+    first.query_routes(&["a", "b", "c"], true).assert_error_contains("at most 2");
     first.query_routes(&["a", "b"], true).routes();
     let rejected = second.register("a", 1, &[topic("a", 1), topic("b", 2)]);
     assert_eq!(rejected.status, Status::TooMany);
@@ -198,19 +188,11 @@ fn a_subscriber_that_does_not_drain_is_closed_and_others_go_on() {
     for _ in 0..40 {
         let mut out = Vec::new();
         for name in names.chunks(1_000) {
-            ringmq_schema::build::FrameBuilder::new().request(
-                &mut out,
-                Opcode::QueryRoute,
-                frame::ANY_SHARD,
-                9,
-                &[],
-                |fbb| {
-                    let names: Vec<_> = name.iter().map(|name| fbb.create_string(name)).collect();
-                    let topics = Some(fbb.create_vector(&names));
-                    let args = ringmq_schema::route::QueryRouteArgs { topics, subscribe: false };
-                    ringmq_schema::route::QueryRoute::create(fbb, &args)
-                },
-            );
+            FrameBuilder::new().request(&mut out, Opcode::QueryRoute, ANY_SHARD, 9, &[], |fbb| {
+                let names: Vec<_> = name.iter().map(|name| fbb.create_string(name)).collect();
+                let topics = Some(fbb.create_vector(&names));
+                QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: false })
+            });
         }
         stalled.stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
         if stalled.stream.write_all(&out).is_err() {

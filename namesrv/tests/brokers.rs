@@ -38,9 +38,8 @@ fn registration_changes_and_heartbeats() {
     let routes = client.query_routes(&["bills"], false).routes();
     assert_eq!(routes, [expected_route("bills", &[("0-first", 4), ("a", 4)])], "sorted by broker");
 
-    let response =
-        client.call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
-    let cluster = frame::read_table::<QueryClusterAnswer>(&response.table).unwrap();
+    let response = client.query_cluster();
+    let cluster = response.cluster();
     let brokers: Vec<_> =
         cluster.brokers().unwrap().iter().map(|b| (b.broker(), b.topics(), b.version())).collect();
     assert_eq!(brokers, [("0-first", 2, 1), ("a", 2, 3)]);
@@ -105,11 +104,7 @@ fn a_closed_connection_unregisters_its_broker_but_not_a_newer_registration() {
     assert_eq!(client.next_push(), [expected_route("t", &[("a", 2)])]);
     let rejected = old.heartbeat(1, hash(&topics));
     assert_eq!(rejected.status, Status::Denied);
-    assert!(
-        rejected.error_message().contains("another connection"),
-        "{}",
-        rejected.error_message()
-    );
+    rejected.assert_error_contains("another connection");
     drop(old);
     // When another connection is served, the server has seen that the first one closed.
     NamesrvTestClient::new(&server).query_routes(&["t"], false);
@@ -129,11 +124,7 @@ fn two_brokers_under_one_name_do_not_take_it_from_each_other() {
     second.advertised_address = "127.0.0.1:20911".to_owned();
     let rejected = second.register("a", 2, &topics);
     assert_eq!(rejected.status, Status::Denied);
-    assert!(
-        rejected.error_message().contains("already runs at 127.0.0.1:10911"),
-        "{}",
-        rejected.error_message()
-    );
+    rejected.assert_error_contains("already runs at 127.0.0.1:10911");
     assert!(!first.heartbeat(1, hash(&topics)).needs_full_registration());
     assert!(!second.register("b", 2, &topics).needs_full_registration());
     // The first broker's connection broke, and it returns before the server has noticed.
@@ -166,9 +157,8 @@ fn clients_see_offline_brokers_until_they_are_forgotten() {
         (pushed.routes(), pushed.offline_routes()),
         (vec![expected_route("t", &[])], vec![expected_route("t", &[("a", 7)])])
     );
-    let response =
-        client.call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
-    let cluster = frame::read_table::<QueryClusterAnswer>(&response.table).unwrap();
+    let response = client.query_cluster();
+    let cluster = response.cluster();
     assert_eq!(cluster.brokers().unwrap().len(), 0);
     let offline = cluster.away().unwrap().get(0);
     assert_eq!((offline.broker(), offline.topics()), ("a", 1));
@@ -188,9 +178,7 @@ fn unregistering_takes_effect_at_once() {
     let mut client = NamesrvTestClient::new(&server);
     broker.register("a", 1, &[topic("t", 1)]);
     assert_eq!(client.query_routes(&["t"], true).routes(), [expected_route("t", &[("a", 1)])]);
-    let response = broker.call(Opcode::UnregisterBroker, |fbb| {
-        UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: false })
-    });
+    let response = broker.unregister(false);
     assert_eq!((response.status, response.table.len()), (Status::Ok, 0));
     assert_eq!(client.next_push(), [expected_route("t", &[])]);
     let mut other = NamesrvTestClient::new(&server);
@@ -200,9 +188,7 @@ fn unregistering_takes_effect_at_once() {
     );
     // A broker that leaves permanently is not listed as offline.
     broker.register("a", 1, &[topic("t", 1)]);
-    broker.call(Opcode::UnregisterBroker, |fbb| {
-        UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: true })
-    });
+    broker.unregister(true);
     assert_eq!(other.query_routes(&["t"], false).offline_routes(), [expected_route("t", &[])]);
     server.stop().unwrap();
 }

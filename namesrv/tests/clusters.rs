@@ -7,7 +7,6 @@ use crate::quorum::client::ControllerTestClient;
 use crate::quorum::wait_until;
 use ringmq_namesrv::NamesrvConfig;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::*;
 
@@ -18,6 +17,13 @@ fn register_broker(peer: &mut NamesrvTestClient, cluster: &str, broker_id: u32) 
         let address = Some(fbb.create_string(&format!("127.0.0.1:{}", 1 + broker_id)));
         let known = RegisterBrokerArgs { cluster, broker, address, ..Default::default() };
         RegisterBroker::create(fbb, &RegisterBrokerArgs { broker_id, shards: 1, ..known })
+    })
+}
+
+fn forget_master(peer: &mut NamesrvTestClient) -> ReceivedFrame {
+    peer.call(Opcode::ForgetBroker, |fbb| {
+        let broker = Some(fbb.create_string("s"));
+        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0, other_logs: false })
     })
 }
 
@@ -36,9 +42,8 @@ fn a_slave_of_another_cluster_is_not_listed_whoever_registers_first() {
             "{reason}"
         );
     }
-    let response =
-        late.call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
-    let listed = frame::read_table::<QueryClusterAnswer>(&response.table).unwrap();
+    let response = late.query_cluster();
+    let listed = response.cluster();
     let listed = listed.brokers().into_iter().chain(listed.away()).flatten();
     assert_eq!(listed.map(|broker| broker.broker_id()).collect::<Vec<_>>(), [0, 2]);
     server.stop().unwrap();
@@ -49,22 +54,16 @@ fn a_replica_set_without_a_master_is_listed_as_offline_until_it_is_forgotten() {
     let server = start(config());
     let [mut slave, mut master, mut client] = [(); 3].map(|()| NamesrvTestClient::new(&server));
     let offline = |client: &mut NamesrvTestClient| -> Vec<(u32, u16)> {
-        let response = client
-            .call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
-        let listed = frame::read_table::<QueryClusterAnswer>(&response.table).unwrap();
+        let response = client.query_cluster();
+        let listed = response.cluster();
         listed.away().into_iter().flatten().map(|it| (it.broker_id(), it.shards())).collect()
     };
     register_broker(&mut slave, "shop", 2);
     assert_eq!(offline(&mut client), [(0, 0)]);
-    let forgotten = client.call(Opcode::ForgetBroker, |fbb| {
-        let broker = Some(fbb.create_string("s"));
-        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0, other_logs: false })
-    });
+    let forgotten = forget_master(&mut client);
     assert_eq!((forgotten.status, offline(&mut client)), (Status::Ok, vec![]));
     register_broker(&mut master, "shop", 0);
-    master.call(Opcode::UnregisterBroker, |fbb| {
-        UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: true })
-    });
+    master.unregister(true);
     assert_eq!(offline(&mut client), [], "nobody waits for a master that was drained");
     server.stop().unwrap();
 }
@@ -74,9 +73,8 @@ fn a_master_with_another_directory_is_listed_as_unconfirmed_while_it_runs() {
     let server = start(config());
     let [mut own, mut empty, mut client] = [(); 3].map(|()| NamesrvTestClient::new(&server));
     let offline = |client: &mut NamesrvTestClient| -> Vec<(bool, u32)> {
-        let response = client
-            .call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
-        let listed = frame::read_table::<QueryClusterAnswer>(&response.table).unwrap();
+        let response = client.query_cluster();
+        let listed = response.cluster();
         assert!(listed.brokers().unwrap().is_empty());
         listed.away().into_iter().flatten().map(|it| (it.unconfirmed(), it.lost_topics())).collect()
     };
@@ -94,15 +92,10 @@ fn a_master_with_another_directory_is_listed_as_unconfirmed_while_it_runs() {
         });
         response.status
     };
-    let leave = |peer: &mut NamesrvTestClient| {
-        peer.call(Opcode::UnregisterBroker, |fbb| {
-            UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: false })
-        })
-    };
     own.data_dir_id = 7;
     own.register("s", 1, &[topic("orders", 1), topic("%RETRY%g", 2)]);
     assert!(own.next_push().is_empty(), "the known logs have changed");
-    leave(&mut own);
+    own.unregister(false);
     assert_eq!(heartbeat(&mut empty, "no port"), Status::BadRequest);
     assert_eq!(offline(&mut client), [(false, 0)]);
     assert_eq!(heartbeat(&mut own, "127.0.0.1:1"), Status::Ok);
@@ -111,10 +104,7 @@ fn a_master_with_another_directory_is_listed_as_unconfirmed_while_it_runs() {
     wait_until("it is only offline", || (offline(&mut client) == [(false, 0)]).then_some(()));
 
     heartbeat(&mut empty, "127.0.0.1:1");
-    client.call(Opcode::ForgetBroker, |fbb| {
-        let broker = Some(fbb.create_string("s"));
-        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0, other_logs: false })
-    });
+    forget_master(&mut client);
     heartbeat(&mut empty, "127.0.0.1:1");
     assert_eq!(offline(&mut client), [], "a heartbeat does not undo `forget`");
     server.stop().unwrap();

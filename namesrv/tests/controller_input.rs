@@ -1,6 +1,7 @@
 //! Invalid and excessive requests to a single-node controller.
 #![cfg(target_os = "linux")]
 
+use crate::peer;
 use crate::quorum::client::{ControllerTestClient, DecodedSetEntry, error_message};
 use crate::quorum::wait_until;
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
@@ -12,14 +13,14 @@ use std::net::TcpStream;
 use std::time::Duration;
 use tempfile::TempDir;
 
+fn controller_config(dir: &TempDir) -> NamesrvConfig {
+    NamesrvConfig { controller: 1, data_dir: Some(dir.path().join("data")), ..peer::config() }
+}
+
 fn start() -> (NameServerHandle, ControllerTestClient, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let listen = "127.0.0.1:0".parse().unwrap();
-    let controller = 1;
-    let data_dir = dir.path().join("data");
-    let known =
-        NamesrvConfig { listen, controller, data_dir: Some(data_dir), ..NamesrvConfig::default() };
-    let config = NamesrvConfig { http_listen: Some(listen), brokers_max: 2, ..known };
+    let known = controller_config(&dir);
+    let config = NamesrvConfig { http_listen: Some(known.listen), brokers_max: 2, ..known };
     let server = NameServer::start(config).unwrap();
     let client = ControllerTestClient::connect(&server.address().to_string()).unwrap();
     (server, client, dir)
@@ -137,14 +138,7 @@ fn metrics_show_the_leader_and_count_elections() {
 #[test]
 fn settings_that_cannot_work_are_refused_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
-    let listen = "127.0.0.1:0".parse().unwrap();
-    let data_dir = dir.path().join("data");
-    let usual = NamesrvConfig {
-        listen,
-        controller: 1,
-        data_dir: Some(data_dir),
-        ..NamesrvConfig::default()
-    };
+    let usual = controller_config(&dir);
     let election_timeout = Duration::from_millis(1);
     let hasty = NamesrvConfig { election_timeout, ..usual.clone() };
     let error = format!("{:#}", NameServer::start(hasty).unwrap_err());

@@ -4,7 +4,7 @@ use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs, Refusal};
 use ringmq_schema::error::Status;
-use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD};
 use ringmq_schema::hello;
 use ringmq_schema::opcode::Opcode;
@@ -44,6 +44,17 @@ impl ReceivedFrame {
         frame::read_table::<Refusal>(&self.table).unwrap().message().unwrap().to_owned()
     }
 
+    #[track_caller]
+    pub fn assert_error_contains(&self, part: &str) {
+        let message = self.error_message();
+        assert!(message.contains(part), "{message}");
+    }
+
+    /// Returns the table of a response to `QueryCluster`.
+    pub fn cluster(&self) -> QueryClusterAnswer<'_> {
+        frame::read_table::<QueryClusterAnswer>(&self.table).unwrap()
+    }
+
     /// Returns each topic with its brokers and their ids of the topic.
     pub fn routes(&self) -> Vec<(String, Vec<(String, u32)>)> {
         self.decode_routes(|topic| topic.brokers())
@@ -81,10 +92,7 @@ pub struct NamesrvTestClient {
     correlation: u64,
 }
 
-type BrokerRouteVector<'a> = ringmq_schema::flatbuffers::Vector<
-    'a,
-    ringmq_schema::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>,
->;
+type BrokerRouteVector<'a> = Vector<'a, ForwardsUOffset<BrokerRoute<'a>>>;
 
 pub type Fbb = FlatBufferBuilder<'static>;
 
@@ -94,10 +102,9 @@ impl NamesrvTestClient {
         let stream = TcpStream::connect(server.address()).unwrap();
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
-        let address = "127.0.0.1:10911".to_owned();
         NamesrvTestClient {
             stream,
-            advertised_address: address,
+            advertised_address: "127.0.0.1:10911".to_owned(),
             data_dir_id: 0,
             builder: FrameBuilder::new(),
             correlation: 0,
@@ -180,24 +187,17 @@ impl NamesrvTestClient {
     ) -> ReceivedFrame {
         let (address, data) = (self.advertised_address.clone(), self.data_dir_id);
         self.call(Opcode::RegisterBroker, |fbb| {
-            let cluster = Some(fbb.create_string("test"));
-            let broker = Some(fbb.create_string(broker));
-            let address = Some(fbb.create_string(&address));
-            let topics = Some(encode_topics(fbb, topics));
-            let broker_id = 0;
-            let shards = 2;
             let args = RegisterBrokerArgs {
-                cluster,
-                broker,
-                broker_id,
-                address,
+                cluster: Some(fbb.create_string("test")),
+                broker: Some(fbb.create_string(broker)),
+                address: Some(fbb.create_string(&address)),
+                topics: Some(encode_topics(fbb, topics)),
                 instance,
-                shards,
+                shards: 2,
                 version,
                 hash,
-                topics,
                 data,
-                logs: None,
+                ..Default::default()
             };
             RegisterBroker::create(fbb, &args)
         })
@@ -234,6 +234,15 @@ impl NamesrvTestClient {
         })
     }
 
+    pub fn query_cluster(&mut self) -> ReceivedFrame {
+        self.call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}))
+    }
+
+    pub fn unregister(&mut self, for_good: bool) -> ReceivedFrame {
+        let args = UnregisterBrokerArgs { for_good };
+        self.call(Opcode::UnregisterBroker, |fbb| UnregisterBroker::create(fbb, &args))
+    }
+
     /// Waits for the next `RouteChanged` push, and returns its routes.
     pub fn next_push(&mut self) -> Vec<(String, Vec<(String, u32)>)> {
         let received = self.read();
@@ -260,10 +269,7 @@ pub fn hash(topics: &[TestTopic]) -> u64 {
         .fold(0, |hash, topic| hash.wrapping_add(route_hash(&topic.name, topic.id, 1, 8, 8, 6, 0)))
 }
 
-type TopicRegistrationVector<'a> = ringmq_schema::flatbuffers::Vector<
-    'a,
-    ringmq_schema::flatbuffers::ForwardsUOffset<TopicRegistration<'a>>,
->;
+type TopicRegistrationVector<'a> = Vector<'a, ForwardsUOffset<TopicRegistration<'a>>>;
 
 fn encode_topics(
     fbb: &mut Fbb,
@@ -273,19 +279,14 @@ fn encode_topics(
         .iter()
         .map(|topic| {
             let args = TopicRegistrationArgs {
-                places: None,
                 name: Some(fbb.create_string(&topic.name)),
                 id: topic.id,
                 version: 1,
                 read_queues: 8,
                 write_queues: 8,
                 permission: 6,
-                message_type: 0,
                 deleted: topic.deleted,
-                latest_per_key: false,
-                layout: None,
-                ordering_layout: None,
-                growths: None,
+                ..Default::default()
             };
             TopicRegistration::create(fbb, &args)
         })
