@@ -39,7 +39,7 @@ fn a_name_server_that_lost_contact_deposes_nobody() {
     let entry = servers.replica_set_entry(leader).unwrap();
     assert_eq!((entry.epoch, entry.electing_epoch, entry.master), (epoch, 0, 0));
     // The master still reaches the leader, through the other name servers.
-    let more = FakeBroker::start(servers.addresses.values(), broker_state(2));
+    let more = FakeBroker::start(&servers, broker_state(2));
     wait_until("the set grows", || (more.state().newest_entry.in_sync().len() == 3).then_some(()));
 }
 
@@ -63,7 +63,7 @@ fn one_name_server_may_be_gone_and_without_two_nothing_changes() {
     servers.kill(left);
     // A broker that starts now waits, and the others keep running.
     disk.claims_master = true;
-    let old = FakeBroker::start(servers.addresses.values(), disk);
+    let old = FakeBroker::start(&servers, disk);
     wait_until("the broker that starts is told why it waits", || {
         old.state().errors.iter().any(|error| error.contains("leader")).then_some(())
     });
@@ -170,7 +170,7 @@ fn an_epoch_begun_without_the_controller_is_accepted() {
         let entry = servers.replica_set_entry(1)?;
         (entry.epoch == epoch + 1 && entry.master == 0).then_some(())
     });
-    let slave = FakeBroker::start(servers.addresses.values(), slave);
+    let slave = FakeBroker::start(&servers, slave);
     wait_until("the slave is in sync", || {
         (slave.state().newest_entry.in_sync() == [0, 1]).then_some(())
     });
@@ -179,11 +179,9 @@ fn an_epoch_begun_without_the_controller_is_accepted() {
 #[test]
 fn two_masters_of_one_set_wait_until_an_operator_chooses() {
     let servers = TestQuorum::start();
-    let one = FakeBroker::start(servers.addresses.values(), broker_state(0));
-    let two = FakeBroker::start(
-        servers.addresses.values(),
-        FakeBrokerState { claims_master: true, ..broker_state(1) },
-    );
+    let one = FakeBroker::start(&servers, broker_state(0));
+    let two =
+        FakeBroker::start(&servers, FakeBrokerState { claims_master: true, ..broker_state(1) });
     wait_until("both are refused", || {
         (servers.replica_set_entry(1)?.rival_masters == [0, 1]).then_some(())
     });

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 #[test]
 fn the_controller_works_at_a_round_trip_of_100_ms_with_tls_and_passwords() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     servers.add_latency(Duration::from_millis(100));
     servers.require_tls_and_auth();
     servers.start_all();
@@ -18,9 +17,8 @@ fn the_controller_works_at_a_round_trip_of_100_ms_with_tls_and_passwords() {
         let leader = servers.wait_for_leader();
         let follower =
             servers.running_node_ids().into_iter().find(|number| *number != leader).unwrap();
-        wait_until("a follower forwards a command", || {
-            register_and_wait(&mut servers.client(follower).ok()?, &broker_state(replica)).ok()
-        });
+        // A follower forwards the command.
+        servers.wait_until_registered(follower, &broker_state(replica));
         for number in servers.running_node_ids() {
             wait_until("all have it", || {
                 servers.replica_set_entry(number)?.replicas.remove(&replica)
@@ -37,8 +35,7 @@ fn the_controller_works_at_a_round_trip_of_100_ms_with_tls_and_passwords() {
 
 #[test]
 fn a_master_is_replaced_at_a_round_trip_of_100_ms() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     servers.add_latency(Duration::from_millis(100));
     servers.start_all();
     let mut brokers = start_brokers(&servers, 2);
@@ -50,8 +47,7 @@ fn a_master_is_replaced_at_a_round_trip_of_100_ms() {
 /// The round trip is longer than the default lease, election timer and read timeout.
 #[test]
 fn a_master_is_replaced_after_the_round_trip_has_risen_to_1500_ms() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     let proxies = servers.add_latency(Duration::ZERO);
     servers.start_all();
     let mut brokers = start_brokers(&servers, 2);
@@ -87,22 +83,18 @@ fn wait_until_resigned(servers: &TestQuorum, old: u64, cause: &str) {
 
 #[test]
 fn a_leader_that_the_other_name_servers_cannot_call_resigns() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     let proxies = servers.add_latency(Duration::ZERO);
     servers.start_all();
     let leader = servers.wait_for_leader();
     proxies[leader as usize - 1].stall();
     wait_until_resigned(&servers, leader, "cannot be reached by name server");
-    wait_until("the others commit", || {
-        register_and_wait(&mut servers.client(leader % 3 + 1).ok()?, &broker_state(0)).ok()
-    });
+    servers.wait_until_registered(leader % 3 + 1, &broker_state(0));
 }
 
 #[test]
 fn a_leader_that_no_broker_reaches_resigns() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     servers.start_all();
     let brokers = start_brokers(&servers, 2);
     let leader = servers.wait_for_leader();
@@ -133,8 +125,7 @@ fn a_master_is_replaced_by_a_slave_that_only_the_followers_hear() {
 
 #[test]
 fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     let proxies = servers.add_latency(Duration::ZERO);
     servers.start_all();
     // Heartbeats and votes still pass.
@@ -151,8 +142,7 @@ fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
 
 #[test]
 fn name_servers_and_brokers_serve_again_at_new_addresses() {
-    let mut servers = TestQuorum::prepare();
-    servers.election_timeout = None;
+    let mut servers = TestQuorum::with_default_timeout();
     servers.start_all();
     let before = start_brokers(&servers, 2);
     let epoch = before[0].state().master_epoch;
@@ -163,10 +153,7 @@ fn name_servers_and_brokers_serve_again_at_new_addresses() {
     // Brokers try to register while nothing can be committed.
     servers.start_node(1);
     let start = |disk: &FakeBrokerState, port_offset| {
-        FakeBroker::start(
-            servers.addresses.values(),
-            FakeBrokerState { port_offset, ..disk.clone() },
-        )
+        FakeBroker::start(&servers, FakeBrokerState { port_offset, ..disk.clone() })
     };
     let brokers: Vec<_> = disks.iter().map(|disk| start(disk, 100)).collect();
     let missing = format!("cannot reach 2 at {}", servers.addresses[&2]);

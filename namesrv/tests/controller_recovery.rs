@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use crate::quorum::broker::{
-    FakeBrokerState, broker_state, register_and_wait, send_registration, start_brokers, step_down,
+    FakeBrokerState, broker_state, send_registration, start_brokers, step_down,
 };
 use crate::quorum::{TestQuorum, WAIT_TIMEOUT, wait_until};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -79,9 +79,7 @@ fn a_missing_or_corrupt_snapshot_is_copied_from_another_name_server() {
     }
     // The two are a majority.
     servers.kill(1);
-    wait_until("a command is committed", || {
-        register_and_wait(&mut servers.client(2).ok()?, &broker_state(1)).ok()
-    });
+    servers.wait_until_registered(2, &broker_state(1));
     wait_until("nothing is lost", || {
         (servers.replica_set_entry(3)?.replicas.len() == 2).then_some(())
     });
@@ -90,7 +88,7 @@ fn a_missing_or_corrupt_snapshot_is_copied_from_another_name_server() {
 /// Registers a replica, and waits until every name server has it and those with lower numbers.
 fn register_replica_on_all(servers: &TestQuorum, replica: u32) {
     let state = FakeBrokerState { claims_master: false, ..broker_state(replica) };
-    wait_until("it is committed", || register_and_wait(&mut servers.client(1).ok()?, &state).ok());
+    servers.wait_until_registered(1, &state);
     for number in 1..=3 {
         let has_all =
             || Some(servers.replica_set_entry(number)?.replicas.len() == replica as usize + 1);
@@ -158,9 +156,7 @@ fn a_restored_and_a_lagging_name_server_wait_for_the_third() {
     servers.kill(3);
     servers.start_node(2);
     // Only 1 and 2 get this entry.
-    wait_until("it is committed", || {
-        register_and_wait(&mut servers.client(1).ok()?, &broker_state(1)).ok()
-    });
+    servers.wait_until_registered(1, &broker_state(1));
     [1, 2].into_iter().for_each(|number| servers.kill(number));
     restore(&servers, 2, backup.path());
     [2, 3].into_iter().for_each(|number| servers.start_node(number));

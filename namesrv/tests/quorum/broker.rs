@@ -1,15 +1,14 @@
 //! A fake broker of the replica set `s` that follows "The controller" in PROTOCOL.md, and stores
 //! nothing. It has one thread for each name server.
 
-use super::client::{ControllerTestClient, DecodedSetEntry};
+use super::client::{ControllerTestClient, DecodedSetEntry, decode_entry};
 use super::{TestQuorum, WAIT_TIMEOUT, wait_until};
 use ringmq_schema::controller::{
     ChangeInSync, ChangeInSyncArgs, PromiseEpoch, PromiseEpochArgs, RegisterReplica,
-    RegisterReplicaArgs, ReportReplica, ReportReplicaArgs, SetEntry, ShardLog, StepDown,
-    StepDownArgs, WatchSet, WatchSetArgs,
+    RegisterReplicaArgs, ReportReplica, ReportReplicaArgs, ShardLog, StepDown, StepDownArgs,
+    WatchSet, WatchSetArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
 use std::io;
@@ -57,29 +56,23 @@ impl FakeBrokerState {
             return false;
         }
         self.newest_entry = entry;
-        let DecodedSetEntry {
-            epoch,
-            electing_epoch: electing,
-            master,
-            master_incarnation: master_run,
-            everyone,
-            ..
-        } = self.newest_entry;
-        if electing > 0 {
+        let DecodedSetEntry { epoch, electing_epoch, master, master_incarnation, everyone, .. } =
+            self.newest_entry;
+        if electing_epoch > 0 {
             if !everyone && !self.newest_entry.in_sync().contains(&self.replica_number) {
                 return false;
             }
-            if electing >= self.promised_epoch {
-                (self.promised_epoch, self.master_epoch) = (electing, 0);
+            if electing_epoch >= self.promised_epoch {
+                (self.promised_epoch, self.master_epoch) = (electing_epoch, 0);
                 return true;
             }
-        } else if (master, master_run) == (self.replica_number, self.incarnation) {
+        } else if (master, master_incarnation) == (self.replica_number, self.incarnation) {
             if epoch > self.master_epoch {
                 // The first unit of the epoch.
                 (self.master_epoch, self.log_epoch, self.log_end) =
                     (epoch, epoch, self.log_end + 1);
             }
-        } else if master_run > 0 && epoch >= self.master_epoch {
+        } else if master_incarnation > 0 && epoch >= self.master_epoch {
             // As a slave, it catches up with the master instantly.
             (self.master_epoch, self.log_epoch) = (0, epoch);
         }
@@ -104,12 +97,9 @@ pub fn broker_state(number: u32) -> FakeBrokerState {
 
 /// Starts the brokers 0 to `count - 1`, and waits until 0 is master and all are in sync.
 pub fn start_brokers(servers: &TestQuorum, count: u32) -> Vec<FakeBroker> {
-    let mut all = vec![FakeBroker::start(servers.addresses.values(), broker_state(0))];
+    let mut all = vec![FakeBroker::start(servers, broker_state(0))];
     all[0].wait_until_master_after(0);
-    all.extend(
-        (1..count)
-            .map(|number| FakeBroker::start(servers.addresses.values(), broker_state(number))),
-    );
+    all.extend((1..count).map(|number| FakeBroker::start(servers, broker_state(number))));
     wait_until("all are in sync", || {
         let entry = all[0].state().newest_entry.clone();
         (entry.in_sync().len() == count as usize).then_some(())
@@ -123,10 +113,7 @@ pub struct FakeBroker {
 }
 
 impl FakeBroker {
-    pub fn start<'a>(
-        servers: impl IntoIterator<Item = &'a String>,
-        disk: FakeBrokerState,
-    ) -> FakeBroker {
+    pub fn start(servers: &TestQuorum, disk: FakeBrokerState) -> FakeBroker {
         let state = Arc::new(Mutex::new(FakeBrokerState { stopped: false, ..disk }));
         let serve = |address: &String| {
             let address = address.clone();
@@ -139,7 +126,7 @@ impl FakeBroker {
                 }
             })
         };
-        let threads = servers.into_iter().map(serve).collect();
+        let threads = servers.addresses.values().map(serve).collect();
         FakeBroker { state, threads }
     }
 
@@ -158,25 +145,15 @@ impl FakeBroker {
     /// Stops the broker as `kill -9` would, and returns its persistent state.
     pub fn kill(mut self) -> FakeBrokerState {
         self.stop();
-        let FakeBrokerState {
-            replica_number: number,
-            disk_id: id,
-            incarnation: run,
-            claims_master: claims,
-            log_epoch,
-            log_end: end,
-            promised_epoch: promised,
-            ..
-        } = self.state().clone();
-        let run = run + 1;
+        let state = self.state();
         FakeBrokerState {
-            replica_number: number,
-            disk_id: id,
-            incarnation: run,
-            claims_master: claims,
-            log_epoch,
-            log_end: end,
-            promised_epoch: promised,
+            replica_number: state.replica_number,
+            disk_id: state.disk_id,
+            incarnation: state.incarnation + 1,
+            claims_master: state.claims_master,
+            log_epoch: state.log_epoch,
+            log_end: state.log_end,
+            promised_epoch: state.promised_epoch,
             ..FakeBrokerState::default()
         }
     }
@@ -227,7 +204,7 @@ fn run_session(address: &str, state: &Mutex<FakeBrokerState>) -> io::Result<()> 
             }
         }
         if status == Status::Ok && opcode != Opcode::ReportReplica {
-            let entry = DecodedSetEntry::new(&frame::read_table::<SetEntry<'_>>(&table).unwrap());
+            let entry = decode_entry(status, &table).unwrap();
             seen = seen.max(entry.change_number);
             let mut state = state.lock().unwrap();
             if state.apply_entry_needs_promise(entry) {
@@ -250,29 +227,21 @@ pub fn send_registration(
     state: &FakeBrokerState,
 ) -> io::Result<u64> {
     client.send(Opcode::RegisterReplica, |fbb| {
-        let set = Some(fbb.create_string("s"));
-        let address =
-            Some(fbb.create_string(&format!(
-                "127.0.0.1:{}",
-                1 + state.replica_number + state.port_offset
-            )));
-        let cluster = state.cluster.map(|cluster| fbb.create_string(cluster));
-        let shards = Some(fbb.create_vector(&state.shards()));
-        let FakeBrokerState {
-            replica_number: replica,
-            disk_id: id,
-            incarnation: run,
-            promised_epoch: promised,
-            master_epoch: leads,
-            claims_master: claims,
-            ..
-        } = *state;
-        let known =
-            RegisterReplicaArgs { set, address, shards, replica, id, run, ..Default::default() };
-        RegisterReplica::create(
-            fbb,
-            &RegisterReplicaArgs { promised, leads, claims, cluster, ..known },
-        )
+        let port = 1 + state.replica_number + state.port_offset;
+        let args = RegisterReplicaArgs {
+            set: Some(fbb.create_string("s")),
+            address: Some(fbb.create_string(&format!("127.0.0.1:{port}"))),
+            cluster: state.cluster.map(|cluster| fbb.create_string(cluster)),
+            shards: Some(fbb.create_vector(&state.shards())),
+            replica: state.replica_number,
+            id: state.disk_id,
+            run: state.incarnation,
+            promised: state.promised_epoch,
+            leads: state.master_epoch,
+            claims: state.claims_master,
+            ..Default::default()
+        };
+        RegisterReplica::create(fbb, &args)
     })
 }
 
@@ -282,31 +251,26 @@ pub fn register_and_wait(
     state: &FakeBrokerState,
 ) -> Result<DecodedSetEntry, String> {
     send_registration(client, state).unwrap();
-    match client.receive(WAIT_TIMEOUT).unwrap().unwrap() {
-        (_, _, Status::Ok, table) => {
-            Ok(DecodedSetEntry::new(&frame::read_table::<SetEntry<'_>>(&table).unwrap()))
-        }
-        (_, _, status, table) => Err(format!("{status}: {}", super::client::error_message(&table))),
-    }
+    let (_, _, status, table) = client.receive(WAIT_TIMEOUT).unwrap().unwrap();
+    decode_entry(status, &table)
 }
 
 fn send_heartbeat(client: &mut ControllerTestClient, state: &FakeBrokerState) -> io::Result<()> {
-    let FakeBrokerState {
-        replica_number: replica,
-        disk_id: id,
-        incarnation: run,
-        master_epoch: leads,
-        began_without_controller: alone,
-        ..
-    } = *state;
+    let leads = state.master_epoch;
     let in_sync = state.newest_entry.in_sync();
     client.send(Opcode::ReportReplica, |fbb| {
-        let set = Some(fbb.create_string("s"));
-        let shards = Some(fbb.create_vector(&state.shards()));
-        let reached = (leads > 0).then(|| fbb.create_vector(&in_sync));
-        let known =
-            ReportReplicaArgs { set, shards, reached, replica, id, run, ..Default::default() };
-        ReportReplica::create(fbb, &ReportReplicaArgs { leads, alone, ..known })
+        let args = ReportReplicaArgs {
+            set: Some(fbb.create_string("s")),
+            shards: Some(fbb.create_vector(&state.shards())),
+            reached: (leads > 0).then(|| fbb.create_vector(&in_sync)),
+            replica: state.replica_number,
+            id: state.disk_id,
+            run: state.incarnation,
+            leads,
+            alone: state.began_without_controller,
+            ..Default::default()
+        };
+        ReportReplica::create(fbb, &args)
     })?;
     let DecodedSetEntry { epoch, version, electing_epoch: electing, ref replicas, .. } =
         state.newest_entry;
@@ -314,11 +278,9 @@ fn send_heartbeat(client: &mut ControllerTestClient, state: &FakeBrokerState) ->
         return Ok(());
     }
     // The master adds every registered replica to the in-sync set at once.
-    if let Some((replica, (id, ..))) = replicas.iter().find(|(_, (_, in_sync, _))| !in_sync) {
+    if let Some((&replica, &(id, ..))) = replicas.iter().find(|(_, (_, in_sync, _))| !in_sync) {
         client.send(Opcode::ChangeInSync, |fbb| {
             let set = Some(fbb.create_string("s"));
-            let replica = *replica;
-            let id = *id;
             ChangeInSync::create(
                 fbb,
                 &ChangeInSyncArgs { set, epoch, version, replica, id, add: true, min_in_sync: 0 },
@@ -330,19 +292,16 @@ fn send_heartbeat(client: &mut ControllerTestClient, state: &FakeBrokerState) ->
 
 fn send_promise(client: &mut ControllerTestClient, state: &FakeBrokerState) -> io::Result<u64> {
     client.send(Opcode::PromiseEpoch, |fbb| {
-        let set = Some(fbb.create_string("s"));
-        let shards = Some(fbb.create_vector(&state.shards()));
-        let FakeBrokerState {
-            replica_number: replica,
-            disk_id: id,
-            crashed,
-            promised_epoch: epoch,
-            ..
-        } = *state;
-        PromiseEpoch::create(
-            fbb,
-            &PromiseEpochArgs { set, epoch, replica, id, shards, crashed, ..Default::default() },
-        )
+        let args = PromiseEpochArgs {
+            set: Some(fbb.create_string("s")),
+            shards: Some(fbb.create_vector(&state.shards())),
+            epoch: state.promised_epoch,
+            replica: state.replica_number,
+            id: state.disk_id,
+            crashed: state.crashed,
+            ..Default::default()
+        };
+        PromiseEpoch::create(fbb, &args)
     })
 }
 

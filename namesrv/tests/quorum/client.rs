@@ -64,6 +64,14 @@ pub fn error_message(table: &[u8]) -> String {
     frame::read_table::<Refusal<'_>>(table).unwrap().message().unwrap().to_owned()
 }
 
+/// Returns the entry in a response, or its error.
+pub fn decode_entry(status: Status, table: &[u8]) -> Result<DecodedSetEntry, String> {
+    match status {
+        Status::Ok => Ok(DecodedSetEntry::new(&frame::read_table::<SetEntry<'_>>(table).unwrap())),
+        _ => Err(format!("{status}: {}", error_message(table))),
+    }
+}
+
 pub struct ControllerTestClient {
     socket: TcpStream,
     stream: BlockingStream,
@@ -167,12 +175,8 @@ impl ControllerTestClient {
         opcode: Opcode,
         build: impl FnOnce(&mut Fbb) -> WIPOffset<T>,
     ) -> Result<DecodedSetEntry, String> {
-        match self.call(opcode, build) {
-            (Status::Ok, table) => {
-                Ok(DecodedSetEntry::new(&frame::read_table::<SetEntry<'_>>(&table).unwrap()))
-            }
-            (status, table) => Err(format!("{status}: {}", error_message(&table))),
-        }
+        let (status, table) = self.call(opcode, build);
+        decode_entry(status, &table)
     }
 
     /// Registers a broker without topics for routes.

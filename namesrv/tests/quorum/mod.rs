@@ -4,6 +4,7 @@
 pub mod broker;
 pub mod client;
 
+use broker::{FakeBrokerState, register_and_wait};
 use client::{ControllerTestClient, DecodedSetEntry};
 use ringmq_access::handshake::Credentials;
 use ringmq_schema::controller::{
@@ -52,7 +53,7 @@ pub struct TestQuorum {
     dir: TempDir,
     pub addresses: BTreeMap<u64, String>,
     /// `None`: the default. Other tests use the disk and the CPUs too, so it is longer.
-    pub election_timeout: Option<&'static str>,
+    election_timeout: Option<&'static str>,
     /// Proxy addresses through which the name servers reach each other, by node id.
     proxies: BTreeMap<u64, String>,
     proxy_runtime: Option<TestRuntime>,
@@ -86,6 +87,13 @@ impl TestQuorum {
             client_auth: None,
             running: BTreeMap::new(),
         }
+    }
+
+    /// Like [`TestQuorum::prepare`], with the election timeout of the product.
+    pub fn with_default_timeout() -> TestQuorum {
+        let mut servers = TestQuorum::prepare();
+        servers.election_timeout = None;
+        servers
     }
 
     /// Chooses three addresses. The ports have to stay the same over restarts, so they are on
@@ -176,6 +184,14 @@ impl TestQuorum {
         let mut child = self.running.remove(&node_id).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    /// Registers a broker at this name server, until the command is committed.
+    #[track_caller]
+    pub fn wait_until_registered(&self, node_id: u64, state: &FakeBrokerState) {
+        wait_until("a command is committed", || {
+            register_and_wait(&mut self.client(node_id).ok()?, state).ok()
+        });
     }
 
     pub fn status(&self, node_id: u64) -> Option<QuorumStatus> {
