@@ -211,11 +211,8 @@ impl NamesrvConnection {
                             &mut self.out,
                         )
                     {
-                        self.input.advance(length);
-                        handled = true;
-                        continue;
-                    }
-                    if self.peer.hello_done
+                        // The controller responds.
+                    } else if self.peer.hello_done
                         && parsed.header.opcode() == Some(Opcode::RegisterGateway)
                         && self.shared.lock().service.is_authorized(&self.peer, &parsed)
                     {
@@ -229,15 +226,12 @@ impl NamesrvConnection {
                         }
                         self.gateway.iter().for_each(GatewayRegistration::record_heartbeat);
                         respond_to_register_gateway(&parsed, registered, &mut self.out);
-                        self.input.advance(length);
-                        handled = true;
-                        continue;
+                    } else {
+                        let mut state = self.shared.lock();
+                        let now = self.shared.now();
+                        state.service.handle(&mut self.peer, parsed, now, &mut self.out);
+                        state.wake_subscribers();
                     }
-                    let mut state = self.shared.lock();
-                    let now = self.shared.now();
-                    state.service.handle(&mut self.peer, parsed, now, &mut self.out);
-                    state.wake_subscribers();
-                    drop(state);
                     self.input.advance(length);
                     handled = true;
                 }

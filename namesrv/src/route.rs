@@ -435,15 +435,14 @@ impl RouteTable {
         hash: u64,
     ) -> Result<bool, RouteError> {
         self.check_superseded(session)?;
-        let table =
-            self.sessions.get(&session).and_then(|registration| registration.active_table.as_ref());
+        let table = self.active_table(session);
         Ok(table.is_none_or(|table| (table.version, table.hash) != (version, hash)))
     }
 
     /// Returns the broker that is registered under that name and id, and its session.
     pub fn online_broker(&self, name: &str, id: u32) -> Option<(SessionId, &RegisteredBroker)> {
         let session = *self.session_by_broker.get(&(name.to_owned(), id))?;
-        Some((session, &self.sessions.get(&session)?.active_table.as_ref()?.broker))
+        Some((session, self.broker(session)?))
     }
 
     /// Sets the standing of a connected master. Returns its topics if that has changed.
@@ -467,7 +466,11 @@ impl RouteTable {
 
     /// Returns the broker that a session has registered.
     pub fn broker(&self, session: SessionId) -> Option<&RegisteredBroker> {
-        Some(&self.sessions.get(&session)?.active_table.as_ref()?.broker)
+        Some(&self.active_table(session)?.broker)
+    }
+
+    fn active_table(&self, session: SessionId) -> Option<&BrokerTopicTable> {
+        self.sessions.get(&session)?.active_table.as_ref()
     }
 
     /// Removes a closed session. If it still owns its broker, that is offline from `since_ms`.
@@ -485,12 +488,8 @@ impl RouteTable {
         if self.offline.len() > self.limits.brokers {
             let first = self.offline.iter().min_by_key(|(_, offline)| offline.since_ms);
             let first = first.map(|(identity, _)| identity.clone());
-            changed.extend(
-                first
-                    .and_then(|identity| self.forget_offline_broker(&identity))
-                    .into_iter()
-                    .flatten(),
-            );
+            changed
+                .extend(first.and_then(|it| self.forget_offline_broker(&it)).unwrap_or_default());
         }
         changed
     }
@@ -498,34 +497,18 @@ impl RouteTable {
     /// Removes the session's broker without remembering it as offline. Returns the topics whose
     /// route changed.
     pub fn remove_permanently(&mut self, session: SessionId) -> Vec<Arc<str>> {
-        let table =
-            self.sessions.get(&session).and_then(|registration| registration.active_table.as_ref());
-        let identity = table.map(|table| (table.broker.name.clone(), table.broker.id));
+        let identity = self.broker(session).map(|broker| (broker.name.clone(), broker.id));
         let mut changed = self.mark_session_offline(session, 0);
-        changed.extend(
-            identity
-                .and_then(|identity| self.forget_offline_broker(&identity))
-                .into_iter()
-                .flatten(),
-        );
+        changed.extend(identity.and_then(|it| self.forget_offline_broker(&it)).unwrap_or_default());
         changed
     }
 
     /// Forgets brokers that went offline at `until_ms` or earlier. Returns the topics whose route
     /// changed.
     pub fn expire_offline(&mut self, until_ms: u64) -> Vec<Arc<str>> {
-        let is_expired = |offline: &OfflineBroker| offline.since_ms <= until_ms;
-        let expired: Vec<_> = self
-            .offline
-            .iter()
-            .filter(|(_, offline)| is_expired(offline))
-            .map(|(id, _)| id.clone())
-            .collect();
-        expired
-            .iter()
-            .filter_map(|identity| self.forget_offline_broker(identity))
-            .flatten()
-            .collect()
+        let expired = self.offline.iter().filter(|(_, offline)| offline.since_ms <= until_ms);
+        let expired: Vec<_> = expired.map(|(identity, _)| identity.clone()).collect();
+        expired.iter().filter_map(|it| self.forget_offline_broker(it)).flatten().collect()
     }
 
     /// Forgets an offline broker. Returns the topics whose route changed, or `None` if it is not
@@ -565,10 +548,8 @@ impl RouteTable {
 
     /// Returns the connected brokers by name and id, each with its session.
     pub fn brokers(&self) -> impl Iterator<Item = (BrokerTableSummary<'_>, SessionId)> {
-        self.session_by_broker.values().filter_map(|session| {
-            let table = self.sessions.get(session)?.active_table.as_ref()?;
-            Some((table.summary(), *session))
-        })
+        let sessions = self.session_by_broker.values();
+        sessions.filter_map(|session| Some((self.active_table(*session)?.summary(), *session)))
     }
 
     /// Returns the offline brokers by name and id, each with the time at which it went offline. A

@@ -63,13 +63,10 @@ struct ControllerRequestError(Status, String);
 
 impl From<ProposalError> for ControllerRequestError {
     fn from(fault: ProposalError) -> ControllerRequestError {
-        let status = match &fault {
-            ProposalError::Rejected(rejection) => {
-                return ControllerRequestError::from(rejection.clone());
-            }
-            ProposalError::NoMajority(_) => Status::NotReady,
-        };
-        ControllerRequestError(status, fault.to_string())
+        match fault {
+            ProposalError::Rejected(rejection) => rejection.into(),
+            ProposalError::NoMajority(text) => ControllerRequestError(Status::NotReady, text),
+        }
     }
 }
 
@@ -255,13 +252,8 @@ fn decode_request(
         }
         Opcode::FailOver => {
             let table = decode_table::<FailOver<'_>>(frame)?;
-            let to =
-                Some(table.to()).filter(|to| *to != -1).map(ReplicaNumber::try_from).transpose();
-            let to = to.map_err(|_| {
-                bad_request(format!("{} is not a valid replica number", table.to()))
-            })?;
-            let known = find_replica_set(controller, table.set())
-                .ok_or_else(|| unknown_replica_set(table.set()))?;
+            let to = decode_replica_number(table.to())?;
+            let known = find_replica_set(controller, table.set())?;
             if let Some(to) = to.filter(|_| !known.rivals.is_empty() && !table.accept_loss()) {
                 check_rival_has_longest_log(controller, table.set(), to, &known)?;
             }
@@ -279,13 +271,8 @@ fn decode_request(
         Opcode::ForgetReplica => {
             let table = decode_table::<ForgetReplica<'_>>(frame)?;
             let set = table.set();
-            let number = table.replica();
-            let number = Some(number).filter(|n| *n != -1).map(ReplicaNumber::try_from).transpose();
-            let number = number.map_err(|_| {
-                bad_request(format!("{} is not a valid replica number", table.replica()))
-            })?;
-            let known =
-                find_replica_set(controller, set).ok_or_else(|| unknown_replica_set(set))?;
+            let number = decode_replica_number(table.replica())?;
+            let known = find_replica_set(controller, set)?;
             let liveness = controller.liveness();
             let now_ms = controller.now_ms();
             let is_running = |replica: &&ReplicaNumber| {
@@ -334,8 +321,7 @@ fn in_sync_command(
     let number = table.replica();
     let change =
         ControllerCommand::Change { epoch, version, number, id: table.id(), add: table.add() };
-    let known = find_replica_set(controller, table.set())
-        .ok_or_else(|| unknown_replica_set(table.set()))?;
+    let known = find_replica_set(controller, table.set())?;
     let now_ms = controller.now_ms();
     let reviewed = handover::in_sync_change_or_handover(
         table.set(),
@@ -378,8 +364,18 @@ fn check_rival_has_longest_log(
     }
 }
 
-fn find_replica_set(controller: &Controller, name: &str) -> Option<ReplicaSetState> {
-    controller.with_table(|table| table.sets.get(name).map(|entry| entry.set.clone()))
+fn find_replica_set(
+    controller: &Controller,
+    name: &str,
+) -> Result<ReplicaSetState, CommandRejection> {
+    let known = controller.with_table(|table| table.sets.get(name).map(|entry| entry.set.clone()));
+    known.ok_or_else(|| unknown_replica_set(name))
+}
+
+/// -1 names no replica.
+fn decode_replica_number(number: i64) -> Result<Option<ReplicaNumber>, ControllerRequestError> {
+    let decoded = (number != -1).then(|| ReplicaNumber::try_from(number)).transpose();
+    decoded.map_err(|_| bad_request(format!("{number} is not a valid replica number")))
 }
 
 fn check_shard_count(count: usize) -> Result<(), ControllerRequestError> {
@@ -458,7 +454,7 @@ fn check_registration(
     set: &str,
     broker: &ReplicaRegistration,
 ) -> Result<(), ControllerRequestError> {
-    let Some(known) = find_replica_set(controller, set) else {
+    let Ok(known) = find_replica_set(controller, set) else {
         let limit = config.brokers_max;
         if controller.with_table(|table| table.sets.len()) < limit {
             return Ok(());
@@ -485,26 +481,19 @@ fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, Contr
             "the report has more watermarks than shards, or too many replicas".to_owned(),
         ));
     }
-    let id = table.id();
-    let incarnation = table.run();
-    let master_epoch = table.leads();
-    let alone = table.alone();
     let clock_ms = Some(table.wall_ms()).filter(|ms| *ms != 0);
-    let clock_ahead_ms = clock_ms.map(|ms| ms.saturating_sub(wall_ms()));
-    let is_full = table.full();
-    let master_unreachable = table.lacks_master();
     Ok(ReplicaHeartbeat {
-        data_dir_id: id,
-        incarnation,
+        data_dir_id: table.id(),
+        incarnation: table.run(),
         log_end_by_shard: ends,
-        master_epoch,
-        began_without_controller: alone,
+        master_epoch: table.leads(),
+        began_without_controller: table.alone(),
         watermarks,
         members_with_epoch_start: reached,
-        clock_ahead_ms,
-        is_disk_full: is_full,
+        clock_ahead_ms: clock_ms.map(|ms| ms.saturating_sub(wall_ms())),
+        is_disk_full: table.full(),
         is_disk_slow: table.slow(),
-        master_unreachable,
+        master_unreachable: table.lacks_master(),
         can_hand_over: table.hands_over(),
     })
 }
@@ -514,8 +503,7 @@ fn decode_promise(
     table: &PromiseEpoch<'_>,
 ) -> Result<ElectionPromise, ControllerRequestError> {
     let (log_epoch, _, ends) = decode_epoch_range_and_ends(table.shards())?;
-    let known = find_replica_set(controller, table.set())
-        .ok_or_else(|| unknown_replica_set(table.set()))?;
+    let known = find_replica_set(controller, table.set())?;
     let watermarks = table.watermarks().into_iter().flatten().chain(std::iter::repeat(0));
     let shards = table.shards().into_iter().flatten().zip(watermarks);
     let shards = shards.map(|(log, watermark)| ShardLogEnd {

@@ -99,25 +99,15 @@ fn a_repeated_registration_changes_only_what_differs() {
     let one = topic(1, 1);
     let two = topic(2, 1);
     register_and_list_changed(&mut table, 1, broker("a", 1), &[("x", one), ("y", two)]);
-    let again = register_and_list_changed(
-        &mut table,
-        1,
-        broker("a", 1),
-        &[("y", topic(2, 3)), ("z", topic(3, 1))],
-    );
+    let newer = [("y", topic(2, 3)), ("z", topic(3, 1))];
+    let again = register_and_list_changed(&mut table, 1, broker("a", 1), &newer);
     assert_eq!(again, ["x", "y", "z"]);
     assert_eq!(brokers_of(&table, "x"), []);
-    let same = register_and_list_changed(
-        &mut table,
-        1,
-        broker("a", 1),
-        &[("y", topic(2, 3)), ("z", topic(3, 1))],
-    );
+    let same = register_and_list_changed(&mut table, 1, broker("a", 1), &newer);
     assert!(same.is_empty());
     // With another address, every route of the broker changes.
     let moved = RegisteredBroker { address: "elsewhere:1".into(), ..broker("a", 1) };
-    let moved =
-        register_and_list_changed(&mut table, 1, moved, &[("y", topic(2, 3)), ("z", topic(3, 1))]);
+    let moved = register_and_list_changed(&mut table, 1, moved, &newer);
     assert_eq!(moved, ["y", "z"]);
     assert_eq!(table.route("y").brokers[0].0.address, "elsewhere:1");
 }
