@@ -1,13 +1,11 @@
 //! An executor with real files and sockets, for unit tests.
 
 use super::executor::Executor;
-use super::file_budget::FileBudget;
 use super::inbox;
+use super::log_bench::standalone_state;
 use super::mesh::{ExecutorMesh, MeshMessage};
-use super::state::{BackgroundThreads, BrokerParts, BrokerState, RoleState};
-use crate::config::live::LiveConfig;
-use crate::config::{BrokerConfig, ByteSize, Layers};
-use crate::control::ControlPlaneState;
+use super::state::BackgroundThreads;
+use crate::config::{BrokerConfig, ByteSize};
 use crate::data_dir::{DataDir, DataDirOwner};
 use crate::disk::blocking_pool::{BlockingPool, FileJob};
 use crate::disk::names::file_name;
@@ -34,7 +32,7 @@ pub(super) fn content(position: u64, bytes: usize) -> Vec<u8> {
 
 /// Makes the first of a broker's two executors, with a transfer thread and without listeners.
 async fn test_executor(path: &Path, runtime: &IoRuntime) -> (Rc<Executor>, Receiver<FileJob>) {
-    let mut config = BrokerConfig {
+    let config = BrokerConfig {
         data_dir: path.to_owned(),
         segment_bytes: ByteSize(SEGMENT),
         first_segment_bytes: ByteSize(SEGMENT),
@@ -48,26 +46,8 @@ async fn test_executor(path: &Path, runtime: &IoRuntime) -> (Rc<Executor>, Recei
     let (transfers, mut workers) = TransferPool::new(1, Duration::ZERO, &[0, 0]).unwrap();
     let (pool, mut jobs) = BlockingPool::new(2);
     let (removals, _) = RemovalQueue::new();
-    let shared = Arc::new(ControlPlaneState::new(2));
     let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
-    let term = RoleState::new(config.role, config.role, None);
-    let live = LiveConfig::open(&mut config, Layers::default()).unwrap();
-    let disk_spaces = data.disk_spaces(&config).unwrap();
-    let state = Arc::new(BrokerState::new(BrokerParts {
-        config,
-        live,
-        role_state: term,
-        access: Default::default(),
-        data_dir: data,
-        disk_spaces,
-        files: FileBudget::UNLIMITED,
-        executors: 2,
-        instance: 1,
-        control: shared,
-        dial: Default::default(),
-        mesh,
-        threads,
-    }));
+    let state = standalone_state(config, data, mesh, threads).unwrap();
     let worker = workers.remove(0);
     let worker_state = Arc::clone(&state);
     std::thread::spawn(move || {

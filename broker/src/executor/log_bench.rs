@@ -92,10 +92,7 @@ impl BenchShard {
 }
 
 /// Opens the log in `config.data_dir` on this thread, runs `work`, and stops the shard gracefully.
-pub fn run<T>(
-    mut config: BrokerConfig,
-    work: impl AsyncFnOnce(&BenchShard) -> T,
-) -> anyhow::Result<T> {
+pub fn run<T>(config: BrokerConfig, work: impl AsyncFnOnce(&BenchShard) -> T) -> anyhow::Result<T> {
     config.check()?;
     crate::sys::make_malloc_keep_freed_memory();
     ringmq_blocks::keep_memory_prefaulted(config.memory_budget().preallocated);
@@ -112,26 +109,8 @@ pub fn run<T>(
     let (transfers, _) = TransferPool::new(0, Duration::ZERO, &[0])?;
     let (pool, jobs) = BlockingPool::new(1);
     let (removals, remover) = RemovalQueue::new();
-    let shared = Arc::new(ControlPlaneState::new(1));
     let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
-    let term = RoleState::new(config.role, config.role, None);
-    let live = LiveConfig::open(&mut config, Layers::default())?;
-    let disk_spaces = data.disk_spaces(&config)?;
-    let state = Arc::new(BrokerState::new(BrokerParts {
-        config,
-        live,
-        role_state: term,
-        access: AccessServices::default(),
-        data_dir: data,
-        disk_spaces,
-        files: FileBudget::UNLIMITED,
-        executors: 1,
-        instance: 1,
-        control: shared,
-        dial: PeerDialer::default(),
-        mesh,
-        threads,
-    }));
+    let state = standalone_state(config, data, mesh, threads)?;
     let threads = jobs.into_iter().map(|jobs| {
         let pool_state = Arc::clone(&state);
         std::thread::spawn(move || {
@@ -152,6 +131,30 @@ pub fn run<T>(
         thread.join().map_err(|_| anyhow!("a thread beside the executor panicked"))?;
     }
     result?
+}
+
+/// Returns the state of a broker without a control plane, which has an executor for each shard.
+pub(super) fn standalone_state(
+    mut config: BrokerConfig,
+    data_dir: DataDir,
+    mesh: ExecutorMesh,
+    threads: BackgroundThreads,
+) -> anyhow::Result<Arc<BrokerState>> {
+    Ok(Arc::new(BrokerState::new(BrokerParts {
+        role_state: RoleState::new(config.role, config.role, None),
+        live: LiveConfig::open(&mut config, Layers::default())?,
+        disk_spaces: data_dir.disk_spaces(&config)?,
+        executors: data_dir.shards().into(),
+        control: Arc::new(ControlPlaneState::new(data_dir.shards())),
+        config,
+        data_dir,
+        access: AccessServices::default(),
+        files: FileBudget::UNLIMITED,
+        instance: 1,
+        dial: PeerDialer::default(),
+        mesh,
+        threads,
+    })))
 }
 
 async fn drive<T>(
