@@ -154,7 +154,7 @@ pub struct ShardConfig {
     /// Longest delay of a message, ms.
     pub delay_ms_max: u64,
     /// Maximum number of delayed messages that are due before one that was already delivered. There
-    /// are such messages after the clock was set back.
+    /// are such messages after the clock was set back, and while they wait for the source of a move.
     pub timers_behind: usize,
     /// Maximum number of recalled delayed messages that are not due yet.
     pub timers_recalled: usize,

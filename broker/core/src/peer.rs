@@ -119,6 +119,13 @@ impl TopicSettings {
         self.moves.iter().flat_map(|moves| &moves.list).map(Arc::as_ref)
     }
 
+    /// The moves for which this broker's [`QueueMover`](crate::moves::QueueMover) has work to do. A
+    /// restore precedes the awaited move whose id it has.
+    pub fn mover_tasks(&self) -> impl Iterator<Item = &QueueMove> {
+        let awaited = self.moves.iter().flat_map(|moves| moves.awaited.values());
+        self.moves().filter(|it| it.needs_mover()).chain(awaited)
+    }
+
     /// Whether the queue with this number is frozen, has left, or has not arrived.
     pub(crate) fn is_queue_closed_by_move(&self, queue_number: u32) -> bool {
         self.moves.as_ref().is_some_and(|moves| moves.is_closed(queue_number))

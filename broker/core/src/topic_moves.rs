@@ -60,6 +60,9 @@ pub struct TopicMoves {
     pub(crate) list: Vec<Arc<QueueMove>>,
     /// By queue number.
     pub(crate) arrived_by: BTreeMap<u32, ArrivedMove>,
+    /// By queue number: the `Incoming` moves of queues that have switched, while their source has
+    /// delayed messages. Later ones wait for those (`timers/parking.rs`).
+    pub(crate) awaited: BTreeMap<u32, QueueMove>,
     /// Queue numbers that are closed to clients; derived from the other fields.
     closed_queue_numbers: BTreeSet<u32>,
 }
@@ -94,8 +97,8 @@ impl QueueMove {
         self.stage < Stage::Done
     }
 
-    /// Whether this broker's [`QueueMover`](crate::moves::QueueMover) has work to do for it.
-    pub fn needs_mover(&self) -> bool {
+    /// Whether this broker's [`QueueMover`](crate::moves::QueueMover) has steps of it to take.
+    pub(crate) fn needs_mover(&self) -> bool {
         self.is_outgoing() || self.stage == Stage::Restoring
     }
 
@@ -166,6 +169,7 @@ impl TopicMoves {
             next_local_queue_number: 0,
             list,
             arrived_by: BTreeMap::new(),
+            awaited: BTreeMap::new(),
             closed_queue_numbers: closed,
         }
     }
@@ -182,7 +186,9 @@ impl TopicMoves {
                 false => !is_open || place.generation < it.generation,
             }
         });
-        self.arrived_by.retain(|number, _| places.original_queue_id(broker, 0, *number).is_some());
+        let is_hosted = |number: &u32| places.original_queue_id(broker, 0, *number).is_some();
+        self.arrived_by.retain(|number, _| is_hosted(number));
+        self.awaited.retain(|number, _| is_hosted(number));
         let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
         self.next_local_queue_number = self
             .next_local_queue_number
@@ -197,8 +203,14 @@ impl TopicMoves {
     }
 
     /// Merges the places that another broker knows. A queue that has less here than they say, as after
-    /// a restore of this broker, is restored. `restore_id` gives the id for that.
-    pub(crate) fn merge_places(&mut self, theirs: &QueuePlaces, restore_id: impl Fn(u32) -> u64) {
+    /// a restore of this broker, is restored. `restore_id` gives the id for that. Until the upgrade
+    /// is finalized, no queue waits for delayed messages: its source may not report its progress.
+    pub(crate) fn merge_places(
+        &mut self,
+        theirs: &QueuePlaces,
+        is_finalized: bool,
+        restore_id: impl Fn(u32) -> u64,
+    ) {
         let merged = self.places.merged(theirs);
         let before = std::mem::replace(&mut self.places, merged.clone());
         let host = Arc::clone(&self.broker);
@@ -223,6 +235,9 @@ impl TopicMoves {
             let is_behind = forwarded < Some(arrival.forwarded);
             // The id of the move finds its cursor.
             let move_id = copy.map(|it| it.id).or(self.arrived_by.get(&number).map(|it| it.id));
+            let is_awaited = is_finalized && is_new && arrival.has_timers;
+            let awaited =
+                copy.filter(|_| is_awaited && arrival.forwarded < Forwarded::All).cloned();
             if is_behind && (is_new || entry.is_none()) {
                 let id = move_id.unwrap_or_else(|| restore_id(number));
                 self.list.push(Arc::new(QueueMove {
@@ -233,6 +248,7 @@ impl TopicMoves {
                     ..QueueMove::new(id, name.clone(), number, Arc::clone(&arrival.source))
                 }));
             }
+            self.awaited.extend(awaited.map(|it| (number, it)));
             self.set_incomplete(number, was_incomplete || is_behind);
         }
     }
@@ -256,6 +272,11 @@ impl TopicMoves {
         let arrival = self.places.place(&entry.name.0, entry.name.1).arrival;
         let is_unfinished = entry.stage != Stage::Done && arrival.is_some_and(|it| it.has_timers);
         self.arrived_by.insert(number, ArrivedMove { id: entry.id, is_unfinished });
+        if entry.stage >= Stage::Forwarding {
+            self.awaited.remove(&number);
+        } else if let Some(awaited) = self.awaited.get_mut(&number) {
+            awaited.cutoff_ms = entry.cutoff_ms;
+        }
     }
 
     /// Whether the queue with this number has moved here, and its source may still forward delayed
@@ -385,6 +406,7 @@ impl TopicMoves {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut fbb = FlatBufferBuilder::new();
         let moves: Vec<_> = self.list.iter().map(|it| it.write(&mut fbb)).collect();
+        let awaited: Vec<_> = self.awaited.values().map(|it| it.write(&mut fbb)).collect();
         let mut arrived = Vec::new();
         for (number, arrival) in &self.arrived_by {
             if arrival.is_unfinished {
@@ -394,6 +416,7 @@ impl TopicMoves {
         }
         let args = wire::TopicMovesArgs {
             arrived: (!arrived.is_empty()).then(|| fbb.create_vector(&arrived)),
+            awaited: (!awaited.is_empty()).then(|| fbb.create_vector(&awaited)),
             broker: Some(fbb.create_string(&self.broker)),
             places: self.places.write(&mut fbb),
             next_number: self.next_local_queue_number,
@@ -417,11 +440,14 @@ impl TopicMoves {
                 arrived_by.insert(row.number(), ArrivedMove { id: row.id(), is_unfinished });
             }
         }
+        let awaited = table.awaited().into_iter().flatten();
+        let awaited = awaited.map(|it| Some((it.number(), QueueMove::read(&it)?)));
         let read = TopicMoves {
             places: QueuePlaces::read(table.places()).ok()?,
             next_local_queue_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
             list: list.collect::<Option<_>>()?,
             arrived_by,
+            awaited: awaited.collect::<Option<_>>()?,
             ..TopicMoves::new(table.broker())
         };
         Some(read.normalize())

@@ -227,7 +227,7 @@ ringmq_service::settings! {
     /// Maximum delay of a delayed message.
     max_delay: Duration = Duration::from_millis(limits::DELAY_MS_MAX);
     /// Maximum number of pending delayed messages per shard that are due earlier than one already
-    /// delivered, which happens when the clock is set back.
+    /// delivered, which happens when the clock is set back, or while they wait for the source of a move.
     max_timers_behind: usize = 65_536;
     /// Maximum number of recalled delayed messages per shard whose delivery time has not yet
     /// passed.

@@ -30,7 +30,7 @@ const CONNECTIONS_MAX: usize = 8;
 /// A connection that was idle for longer is not used: its broker may have closed it.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// The moves away from this broker, by topic.
+/// The tasks of this broker's mover, by topic.
 type OutgoingMoves = BTreeMap<String, Vec<QueueMove>>;
 
 struct QueueMoverConnections {
@@ -52,8 +52,7 @@ pub(super) fn handle_topic_change(
     shared: &ControlPlaneState,
     TopicChange { settings, deleted, .. }: &TopicChange,
 ) {
-    let moves: Vec<QueueMove> =
-        settings.moves().filter(|it| it.needs_mover() && !deleted).cloned().collect();
+    let moves: Vec<QueueMove> = settings.mover_tasks().filter(|_| !deleted).cloned().collect();
     shared.moves.send_if_modified(|all| {
         if moves.is_empty() {
             return all.remove(&settings.name).is_some();
@@ -132,9 +131,7 @@ async fn run_outgoing_moves(
             let mover = Rc::clone(&mover);
             let topic = topic.clone();
             let entry = entry.clone();
-            tasks.spawn_local(async move {
-                (mover.drive_move_to_end(&topic, entry.id).await, topic, entry)
-            });
+            tasks.spawn_local(async move { (mover.run_task(&topic, &entry).await, topic, entry) });
         }
         tokio::select! {
             Some(Ok((result, topic, entry))) = tasks.join_next() => {
@@ -142,13 +139,14 @@ async fn run_outgoing_moves(
                 let QueueMove { id, name: (broker, queue), peer_broker: peer, stage, .. } = entry;
                 let what = match stage {
                     Stage::Restoring => format!("restore of queue {topic}/{broker}/{queue} from the trash of {peer}"),
+                    Stage::Incoming => format!("query of {peer} about the delayed messages of queue {topic}/{broker}/{queue}"),
                     _ => format!("move of queue {topic}/{broker}/{queue} to {peer}"),
                 };
                 let reason = result.err().map(|it| it.reason).unwrap_or_default();
                 let before = failed.insert(id, (Instant::now(), reason.clone()));
-                if reason.is_empty() {
+                if reason.is_empty() && stage != Stage::Incoming {
                     tracing::info!("the {what} has ended");
-                } else if before.is_none_or(|(_, before)| before != reason) {
+                } else if !reason.is_empty() && before.is_none_or(|(_, before)| before != reason) {
                     tracing::warn!("the {what} will be retried: {reason}");
                 }
             }

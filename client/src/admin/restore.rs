@@ -452,6 +452,7 @@ pub fn send_restore_run<'a>(
                     min: run.min(),
                     end: run.end(),
                     state: run.state().map(|it| fbb.create_vector(it.bytes())),
+                    forwarded_before_ms: 0,
                 };
                 wire::ImportRun::create(fbb, &args)
             });

@@ -2338,6 +2338,7 @@ impl<'a> TopicMoves<'a> {
   pub const VT_NEXT_NUMBER: ::flatbuffers::VOffsetT = 8;
   pub const VT_MOVES: ::flatbuffers::VOffsetT = 10;
   pub const VT_ARRIVED: ::flatbuffers::VOffsetT = 12;
+  pub const VT_AWAITED: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2349,6 +2350,7 @@ impl<'a> TopicMoves<'a> {
     args: &'args TopicMovesArgs<'args>
   ) -> ::flatbuffers::WIPOffset<TopicMoves<'bldr>> {
     let mut builder = TopicMovesBuilder::new(_fbb);
+    if let Some(x) = args.awaited { builder.add_awaited(x); }
     if let Some(x) = args.arrived { builder.add_arrived(x); }
     if let Some(x) = args.moves { builder.add_moves(x); }
     builder.add_next_number(args.next_number);
@@ -2393,6 +2395,14 @@ impl<'a> TopicMoves<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ArrivedMove>>>(TopicMoves::VT_ARRIVED, None)}
   }
+  /// The `Incoming` moves of open queues whose source still has delayed messages. `cutoff_ms` is 0 until the source has named it.
+  #[inline]
+  pub fn awaited(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move>>>>(TopicMoves::VT_AWAITED, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicMoves<'_> {
@@ -2406,6 +2416,7 @@ impl ::flatbuffers::Verifiable for TopicMoves<'_> {
      .visit_field::<u32>("next_number", Self::VT_NEXT_NUMBER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Move>>>>("moves", Self::VT_MOVES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ArrivedMove>>>("arrived", Self::VT_ARRIVED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Move>>>>("awaited", Self::VT_AWAITED, false)?
      .finish();
     Ok(())
   }
@@ -2416,6 +2427,7 @@ pub struct TopicMovesArgs<'a> {
     pub next_number: u32,
     pub moves: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>>>,
     pub arrived: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ArrivedMove>>>,
+    pub awaited: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>>>,
 }
 impl<'a> Default for TopicMovesArgs<'a> {
   #[inline]
@@ -2426,6 +2438,7 @@ impl<'a> Default for TopicMovesArgs<'a> {
       next_number: 0,
       moves: None,
       arrived: None,
+      awaited: None,
     }
   }
 }
@@ -2456,6 +2469,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicMovesBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicMoves::VT_ARRIVED, arrived);
   }
   #[inline]
+  pub fn add_awaited(&mut self, awaited: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Move<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicMoves::VT_AWAITED, awaited);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicMovesBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicMovesBuilder {
@@ -2479,6 +2496,7 @@ impl ::core::fmt::Debug for TopicMoves<'_> {
       ds.field("next_number", &self.next_number());
       ds.field("moves", &self.moves());
       ds.field("arrived", &self.arrived());
+      ds.field("awaited", &self.awaited());
       ds.finish()
   }
 }
@@ -3898,6 +3916,7 @@ pub enum AcceptMoveOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// To the target, which takes over `places`. If the move is `Copying`, it reserves a number. If it is `Frozen`, the copy is complete.
+/// From `Forwarding` on, the source has no delayed messages left.
 pub struct AcceptMove<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -5173,6 +5192,7 @@ impl<'a> ImportRun<'a> {
   pub const VT_MIN: ::flatbuffers::VOffsetT = 14;
   pub const VT_END: ::flatbuffers::VOffsetT = 16;
   pub const VT_STATE: ::flatbuffers::VOffsetT = 18;
+  pub const VT_FORWARDED_BEFORE_MS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5184,6 +5204,7 @@ impl<'a> ImportRun<'a> {
     args: &'args ImportRunArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ImportRun<'bldr>> {
     let mut builder = ImportRunBuilder::new(_fbb);
+    builder.add_forwarded_before_ms(args.forwarded_before_ms);
     builder.add_end(args.end);
     builder.add_min(args.min);
     builder.add_step(args.step);
@@ -5253,6 +5274,14 @@ impl<'a> ImportRun<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(ImportRun::VT_STATE, None)}
   }
+  /// If not 0, in a `Probe`: the imports before `step` have all delayed messages that are due before this time.
+  #[inline]
+  pub fn forwarded_before_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(ImportRun::VT_FORWARDED_BEFORE_MS, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ImportRun<'_> {
@@ -5269,6 +5298,7 @@ impl ::flatbuffers::Verifiable for ImportRun<'_> {
      .visit_field::<u64>("min", Self::VT_MIN, false)?
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("state", Self::VT_STATE, false)?
+     .visit_field::<i64>("forwarded_before_ms", Self::VT_FORWARDED_BEFORE_MS, false)?
      .finish();
     Ok(())
   }
@@ -5282,6 +5312,7 @@ pub struct ImportRunArgs<'a> {
     pub min: u64,
     pub end: u64,
     pub state: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub forwarded_before_ms: i64,
 }
 impl<'a> Default for ImportRunArgs<'a> {
   #[inline]
@@ -5295,6 +5326,7 @@ impl<'a> Default for ImportRunArgs<'a> {
       min: 0,
       end: 0,
       state: None,
+      forwarded_before_ms: 0,
     }
   }
 }
@@ -5337,6 +5369,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ImportRunBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ImportRun::VT_STATE, state);
   }
   #[inline]
+  pub fn add_forwarded_before_ms(&mut self, forwarded_before_ms: i64) {
+    self.fbb_.push_slot::<i64>(ImportRun::VT_FORWARDED_BEFORE_MS, forwarded_before_ms, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ImportRunBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ImportRunBuilder {
@@ -5362,6 +5398,7 @@ impl ::core::fmt::Debug for ImportRun<'_> {
       ds.field("min", &self.min());
       ds.field("end", &self.end());
       ds.field("state", &self.state());
+      ds.field("forwarded_before_ms", &self.forwarded_before_ms());
       ds.finish()
   }
 }
@@ -5561,7 +5598,8 @@ impl<'a> RestoreQueues<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(RestoreQueues::VT_CHANGE, Some(0)).unwrap()}
   }
-  /// `Restoring` and `Importing` close a queue, and `Done` opens it. Any other stage only looks it up.
+  /// `Restoring` and `Importing` close a queue, and `Done` opens it. With `Forwarding`, it no longer waits for the
+  /// delayed messages of the move with this id. Any other stage only looks it up.
   /// `Done` with `round` 1: nothing is missing.
   #[inline]
   pub fn moves(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>> {

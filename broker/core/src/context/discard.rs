@@ -317,6 +317,7 @@ impl ShardState {
         if let Some(moves) = settings.moves.as_mut().map(Arc::make_mut) {
             moves.list.clear();
             moves.arrived_by.clear();
+            moves.awaited.clear();
             moves.places = moves.places.without_arrivals();
         }
         let change = RegistryOp::Topic { id, settings };

@@ -49,6 +49,9 @@ pub(crate) fn import_moved_records(
     cx.check_capacity(frame.records.len() + state.len() + CURSOR_BYTES)?;
     let slices = decode_imported_queue_state(cx, state, out)?;
     match request.kind() {
+        Import::Probe if !is_restore && request.forwarded_before_ms() != 0 => {
+            timers.record_forwarded_before(cx, id, request.forwarded_before_ms());
+        }
         Import::Probe => {}
         Import::Bounds => {
             let (min, end) = (request.min(), request.end());
@@ -146,8 +149,8 @@ fn check_import(
         return check_restore(cx, id, settings, request, &cursor).map(|()| cursor);
     }
     let is_expected = match request.kind() {
-        Import::Probe => is_incoming || is_open,
-        Import::Tail | Import::Timers => is_open && request.step() == cursor.step(),
+        Import::Probe if request.forwarded_before_ms() == 0 => is_incoming || is_open,
+        Import::Probe | Import::Tail | Import::Timers => is_open && request.step() == cursor.step(),
         _ => is_incoming && request.step() == cursor.step(),
     };
     if !is_expected {

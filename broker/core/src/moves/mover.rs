@@ -9,6 +9,7 @@ use super::requests::{
     SourceMoveState, fail_on_objections, move_error,
 };
 use crate::state::timer_key::TimerKey;
+use crate::topic_moves::QueueMove;
 use ringmq_schema::error::Status;
 use ringmq_schema::jumps::{JUMP_END_MIN, OffsetJumps};
 use ringmq_schema::move_terms::{
@@ -20,6 +21,7 @@ use ringmq_schema::moves::{
 };
 use ringmq_schema::names;
 use ringmq_schema::placement::fnv1a;
+use ringmq_schema::places::QueueArrival;
 use ringmq_schema::record::records;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,6 +34,8 @@ const REPORT_INTERVAL_US: u64 = 500_000;
 const RELEASE_POLL_MS: u64 = 10;
 /// Poll interval while delayed messages and transactions are awaited. It delays their delivery.
 const TAIL_POLL_MS: u64 = 100;
+/// A target that waits for delayed messages asks this often whether their source still has the move.
+const SOURCE_CHECK_MS: u64 = 1_000;
 /// The source keeps the messages for this time, for look-ups that began with the old route.
 const LINGER_MS: u64 = 1_000;
 /// Burst allowance of the rate limit: a delayed copy may catch up by this much time.
@@ -64,6 +68,18 @@ struct MoveAttempt<'a, L> {
     report_due_us: u64,
 }
 
+/// How far the source has delivered the delayed messages that it does not copy.
+struct DueTimerScan {
+    /// None is pending up to this key.
+    after: TimerKey,
+    /// The next one was pending when it was read.
+    is_at_pending: bool,
+}
+
+impl DueTimerScan {
+    const START: DueTimerScan = DueTimerScan { after: TimerKey::MIN, is_at_pending: false };
+}
+
 impl<L: MoverTransport> QueueMover<L> {
     /// A mover for the broker with this name.
     pub fn new(broker: &str, link: L) -> QueueMover<L> {
@@ -94,8 +110,33 @@ impl<L: MoverTransport> QueueMover<L> {
         rpc.report_progress(None, ReportMoveArgs { id, ..Default::default() }).await
     }
 
-    /// Continues a move or a restore until it has ended. After a failure, it is to be called again.
-    pub async fn drive_move_to_end(&self, topic: &str, id: u64) -> Result<(), MoveError> {
+    /// Works on one of a topic's [tasks](crate::peer::TopicSettings::mover_tasks). It is to be called
+    /// again for as long as the topic has the task.
+    pub async fn run_task(&self, topic: &str, task: &QueueMove) -> Result<(), MoveError> {
+        match task.stage {
+            Stage::Incoming => self.check_awaited_source(topic, task).await,
+            _ => self.drive_move_to_end(topic, task.id).await,
+        }
+    }
+
+    /// Ends the wait for the delayed messages of a source that will not end it itself: it has left
+    /// the cluster, or no longer has the move.
+    async fn check_awaited_source(&self, topic: &str, awaited: &QueueMove) -> MoveResult<()> {
+        self.link.sleep(SOURCE_CHECK_MS).await;
+        let peer = MoveRpc { link: &self.link, source: &awaited.peer_broker, deadline_us: None };
+        match peer.query_move(topic, awaited.id).await {
+            Ok(Some(listed)) if listed.entry.stage < Stage::Forwarding => Ok(()),
+            Err(failed) if self.link.is_cluster_member(&awaited.peer_broker) => Err(failed),
+            _ => {
+                let own = MoveRpc { link: &self.link, source: &self.broker, deadline_us: None };
+                let ended = QueueMove { stage: Stage::Forwarding, ..awaited.clone() };
+                own.end_wait(topic, &ended).await
+            }
+        }
+    }
+
+    /// Continues a move or a restore until it has ended.
+    async fn drive_move_to_end(&self, topic: &str, id: u64) -> Result<(), MoveError> {
         let rpc = MoveRpc { link: &self.link, source: &self.broker, deadline_us: None };
         let Some(listed) = rpc.query_move(topic, id).await? else { return Ok(()) };
         self.max_concurrent.set(listed.max_concurrent);
@@ -142,6 +183,9 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         if self.listed.entry.stage == Stage::Waiting {
             self.await_timers(&mut target).await?;
         }
+        if self.arrival().is_some_and(|it| it.has_timers) {
+            self.rpc.confirm_stage(self.topic, &self.listed, &target).await?;
+        }
         while let open @ 1.. = self.forward_late_messages(&mut target).await?.transactions {
             self.report_progress_if_due(0, &format!("open transactions: {open}")).await?;
             self.mover.link.sleep(TAIL_POLL_MS).await;
@@ -155,8 +199,6 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             let terms = self.resolve_terms(&target).await?;
             fail_on_objections(self.profile_of(&target).await?.replica_objection(terms))?;
         }
-        let (broker, id) = &self.listed.entry.name;
-        let arrival = self.listed.places.place(broker, *id).arrival;
         let mut facts = None;
         if target.cursor.next() > self.listed.entry.end
             && !names::has_one_queue_per_shard(self.topic)
@@ -164,7 +206,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             let all = Forwarded::All;
             facts =
                 Some(self.rpc.confirm_forwarded(self.topic, &self.listed, &mut target, all).await?);
-        } else if arrival.is_some_and(|it| it.has_timers) {
+        } else if self.arrival().is_some_and(|it| it.has_timers) {
             self.rpc.confirm_end(self.topic, &self.listed, &target).await?;
         }
         self.rpc.request_next_stage(self.topic, &self.listed.entry, Stage::Done, facts).await
@@ -330,9 +372,8 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     /// Waits until the queue has all delayed messages of the move that has brought it here. They would
     /// go straight to the next host, which gets only this broker's trash back if it is restored.
     async fn await_previous_move(&mut self) -> MoveResult<()> {
-        let (broker, id) = &self.listed.entry.name;
-        let arrival = self.listed.places.place(broker, *id).arrival;
-        let Some(arrival) = arrival.filter(|it| it.has_timers && it.forwarded < Forwarded::All)
+        let Some(arrival) =
+            self.arrival().filter(|it| it.has_timers && it.forwarded < Forwarded::All)
         else {
             return Ok(());
         };
@@ -502,12 +543,13 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     async fn copy_timers(&mut self, target: &mut MoveTargetQueue) -> MoveResult<()> {
         let mut queue = self.forward_late_messages(target).await?;
-        // The scan would miss the timers that the commits of these transactions set.
+        let mut due = DueTimerScan::START;
+        // The copy would miss the timers that the commits of these transactions set.
         while queue.delayed_transactions > 0 {
             self.report_progress_if_due(0, &format!("open transactions: {}", queue.transactions))
                 .await?;
             self.mover.link.sleep(TAIL_POLL_MS).await;
-            queue = self.forward_late_messages(target).await?;
+            queue = self.forward_due_timers(target, &mut due).await?;
         }
         if queue.delayed == 0 {
             return self.enter_stage(Stage::Forwarding, None).await;
@@ -529,7 +571,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             if !run.is_empty() {
                 self.rpc.import(target, Import::Timers, &run, 0..0).await?;
             }
-            self.forward_late_messages(target).await?;
+            self.forward_due_timers(target, &mut due).await?;
             self.report_progress_if_due(0, "delayed messages that are being copied").await?;
         }
         let facts = self.rpc.confirm_forwarded(self.topic, &self.listed, target, Forwarded::Timers);
@@ -538,30 +580,49 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     }
 
     async fn await_timers(&mut self, target: &mut MoveTargetQueue) -> MoveResult<()> {
-        let cutoff_ms = self.listed.entry.cutoff_ms;
-        let mut next = Some(TimerKey::MIN);
-        let mut bytes = target.batch_bytes;
-        while let Some(after) = next.filter(|key| key.due_ms <= cutoff_ms) {
-            let run;
-            ExportedBatch { records: run, next, .. } =
-                self.rpc.export_timers(&self.listed, after, bytes).await?;
-            bytes = target.batch_bytes;
-            if let Some(Ok(first)) = records(&run).next() {
-                // Only this timer is read again, until it is delivered.
-                let position = first.header.first_timer_position().saturating_sub(1);
-                next = Some(TimerKey::new(first.header.deliver_ms.get(), position));
-                bytes = 1;
-                self.report_progress_if_due(
-                    0,
-                    "delayed messages that are due soon (move_timer_lead)",
-                )
-                .await?;
+        let mut scan = DueTimerScan::START;
+        while scan.after.due_ms < self.listed.entry.cutoff_ms.saturating_add(1) {
+            if scan.is_at_pending {
+                let awaited = "delayed messages that are due soon (move_timer_lead)";
+                self.report_progress_if_due(0, awaited).await?;
                 self.mover.link.sleep(TAIL_POLL_MS).await;
             }
-            // After this, the deliveries that the scan has seen are durable.
-            self.forward_late_messages(target).await?;
+            self.forward_due_timers(target, &mut scan).await?;
         }
         self.enter_stage(Stage::Forwarding, None).await
+    }
+
+    /// Scans a page of the delayed messages that the source delivers itself. Then it forwards what
+    /// the closed queue has received, and lets the target deliver its own that are due earlier.
+    async fn forward_due_timers(
+        &mut self,
+        target: &mut MoveTargetQueue,
+        scan: &mut DueTimerScan,
+    ) -> MoveResult<InspectMoveAnswerArgs> {
+        let end_ms = self.listed.entry.cutoff_ms.saturating_add(1);
+        if scan.after.due_ms < end_ms {
+            // Only a pending timer is read again, until it is delivered.
+            let bytes = if scan.is_at_pending { 1 } else { target.batch_bytes };
+            let page = self.rpc.export_timers(&self.listed, scan.after, bytes).await?;
+            let pending = records(&page.records).flatten().next().map(|first| {
+                let position = first.header.first_timer_position().saturating_sub(1);
+                TimerKey::new(first.header.deliver_ms.get(), position)
+            });
+            scan.is_at_pending = pending.is_some();
+            scan.after = pending.or(page.next).unwrap_or(TimerKey::new(end_ms, 0));
+        }
+        // After this, the deliveries that the scan has seen are durable.
+        let queue = self.forward_late_messages(target).await?;
+        if self.arrival().is_some_and(|it| it.has_timers) {
+            self.rpc.report_forwarded_before(target, scan.after.due_ms.min(end_ms)).await?;
+        }
+        Ok(queue)
+    }
+
+    /// What the queue had when it came to its present host.
+    fn arrival(&self) -> Option<QueueArrival> {
+        let (broker, id) = &self.listed.entry.name;
+        self.listed.places.place(broker, *id).arrival
     }
 
     async fn enter_stage(

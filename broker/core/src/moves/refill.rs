@@ -13,7 +13,6 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector};
 use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::moves::{self as wire, Forwarded, LogRange, ReportMoveArgs, Stage};
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::places::QueueArrival;
 use ringmq_schema::record::RecordRef;
 use ringmq_schema::replicate::{ReplicateRead, ReplicateReadArgs};
@@ -48,16 +47,7 @@ pub(super) async fn refill_from_trash<L: MoverTransport>(
         Ok(is_whole) => is_whole,
     };
     let done = QueueMove { stage: Stage::Done, round: is_whole.into(), ..entry.clone() };
-    let opened = rpc.call(rpc.source, HOME_SHARD, Opcode::RestoreQueues, &[], |fbb| {
-        let done = done.write(fbb);
-        let args = wire::RestoreQueuesArgs {
-            topic: Some(fbb.create_string(topic)),
-            moves: Some(fbb.create_vector(&[done])),
-            ..Default::default()
-        };
-        wire::RestoreQueues::create(fbb, &args)
-    });
-    opened.await.map(drop)
+    rpc.end_wait(topic, &done).await
 }
 
 /// Returns whether the queue has all its messages afterwards.

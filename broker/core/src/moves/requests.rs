@@ -408,6 +408,54 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         Ok(wire::StepMoveArgs { forwarded, ..Default::default() })
     }
 
+    /// Tells the target that it has all delayed messages that are due before this time. Fails if it
+    /// has lost an import.
+    pub(super) async fn report_forwarded_before(
+        &self,
+        to: &MoveTargetQueue,
+        due_ms: i64,
+    ) -> MoveResult<()> {
+        let args = wire::ImportRunArgs {
+            topic: to.topic,
+            number: to.number,
+            id: to.id,
+            kind: Import::Probe,
+            step: to.cursor.step(),
+            forwarded_before_ms: due_ms,
+            ..Default::default()
+        };
+        let shard = shard_of_queue(to.topic, to.number, to.shards);
+        let sent =
+            self.call(&to.broker, shard, to.opcode, &[], |fbb| wire::ImportRun::create(fbb, &args));
+        sent.await.map(drop)
+    }
+
+    /// Lets the target record the stage of the source.
+    pub(super) async fn confirm_stage(
+        &self,
+        topic: &str,
+        listed: &SourceMoveState,
+        target: &MoveTargetQueue,
+    ) -> MoveResult<()> {
+        self.accept_move(&target.broker, topic, listed, &listed.entry, Forwarded::Nothing)
+            .await
+            .map(drop)
+    }
+
+    /// Ends a restore of a queue of this broker, or its wait for a source, as the stage of `entry` says.
+    pub(super) async fn end_wait(&self, topic: &str, entry: &QueueMove) -> MoveResult<()> {
+        let sent = self.call(self.source, HOME_SHARD, Opcode::RestoreQueues, &[], |fbb| {
+            let entry = entry.write(fbb);
+            let args = wire::RestoreQueuesArgs {
+                topic: Some(fbb.create_string(topic)),
+                moves: Some(fbb.create_vector(&[entry])),
+                ..Default::default()
+            };
+            wire::RestoreQueues::create(fbb, &args)
+        });
+        sent.await.map(drop)
+    }
+
     /// Lets the target record that nothing more will be forwarded. An earlier backup of it may
     /// lack delayed messages.
     pub(super) async fn confirm_end(
@@ -468,6 +516,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
                 min,
                 end,
                 state,
+                forwarded_before_ms: 0,
             };
             wire::ImportRun::create(fbb, &args)
         });

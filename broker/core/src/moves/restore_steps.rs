@@ -107,7 +107,7 @@ impl RegistryCoordinator {
     }
 }
 
-/// Closes, opens or only looks up a queue. Returns its number.
+/// Closes, opens or only looks up a queue, or ends its wait for a source. Returns its number.
 fn apply_step(
     settings: &TopicSettings,
     moves: &mut TopicMoves,
@@ -128,6 +128,8 @@ fn apply_step(
         if entry.round == 1 {
             moves.set_incomplete(number, false);
         }
+    } else if entry.stage == Stage::Forwarding {
+        moves.awaited.retain(|_, it| it.id != entry.id);
     } else if entry.is_restore() && !is_own {
         check_restorable_name(&settings.name)?;
         if known.is_some() || moves.move_by_id(entry.id).is_some() {

@@ -292,7 +292,7 @@ fn reserve_queue_number(
     }
     let theirs = QueuePlaces::read(request.places())
         .map_err(|e| request_error(Status::BadRequest, e.to_string()))?;
-    moves.merge_places(&theirs, |number| cx.new_move_id(number));
+    moves.merge_places(&theirs, cx.is_finalized(), |number| cx.new_move_id(number));
     moves.places = moves.places.with_created_count(&moves.broker, settings.read_queues, topic.id);
     *moves = moves.clone().normalize();
     let place = moves.places.place(&entry.name.0, entry.name.1);

@@ -193,7 +193,7 @@ pub(crate) fn produce(
         checked => checked?,
     };
     let is_delayed = delays.validate_and_is_delayed(cx.config.delay_ms_max, delay_now)?
-        || timers.would_overtake(cx, &delays);
+        || timers.would_overtake(cx, id, frame.records, &delays);
     if let Err(error) = check_message_type(settings, &delays, frame.records)
         && (settings.latest_per_key || !has(Produce::VT_ANY_TYPE))
     {
@@ -213,6 +213,9 @@ pub(crate) fn produce(
     {
         cx.acknowledge_duplicate(reply_to, batch, records, durable, delays.is_half());
         return Ok(());
+    }
+    if is_delayed {
+        timers.check_follows_copied(cx, id, frame.records)?;
     }
     if is_limited {
         cx.charge_send_rate_limit(

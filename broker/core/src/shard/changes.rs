@@ -27,6 +27,7 @@ impl Shard {
         let woken = state.change_registry(&change, &mut permit);
         self.cx.wake(woken.expect("changes are taken in order"));
         self.cx.update_send_restrictions();
+        self.timers.on_registry_changed(&mut self.cx);
         if self.cx.log.appended() != appended {
             self.cx.log.group_commit(self.cx.now, out);
         }
@@ -137,6 +138,7 @@ impl Shard {
         }
         self.cx.state.registry.finish_restoring(full_registry, &missing);
         self.cx.update_send_restrictions();
+        self.timers.on_registry_changed(&mut self.cx);
         for (topic, before) in moves {
             self.wake_moved_queues(topic, &before, out);
         }

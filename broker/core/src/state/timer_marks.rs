@@ -2,14 +2,16 @@
 //! mark covers all but a few.
 //!
 //! Invariants:
-//! - `fired_through` only rises, with each delivery. A timer at or below it is finished, unless it is in
+//! - `fired_through` only rises. A timer at or below it is finished, unless it is in
 //!   `stragglers`;
 //! - `stragglers` holds the pending timers that were set below the mark, because the clock had been
-//!   set back or because they were already due;
+//!   set back or because they were already due, and those that the mark has passed to park them;
 //! - a mark is the key of an original, which covers its copies;
-//! - all of this follows from the log alone. Functions set state instead of changing it, so replay
-//!   from the beginning of a snapshot gives the same result, whatever the snapshot said already.
+//! - all of this follows from the log alone, except for which stragglers are parked. Functions set
+//!   state instead of changing it, so replay from the beginning of a snapshot gives the same result,
+//!   whatever the snapshot said already.
 
+use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +21,8 @@ pub(crate) struct TimerDeliveryMarks {
     fired_through: TimerKey,
     /// Pending timers at or below `fired_through`, with the lengths of their records.
     pending_below_mark: BTreeMap<TimerKey, u32>,
+    /// More of those, with their queues. They are kept apart, so that delivery does not scan them.
+    parked: BTreeMap<TimerKey, (u32, QueueId)>,
     recalled: BTreeSet<TimerKey>,
     /// By segment: the last timer that was copied to the end of the log.
     last_relocated_by_segment: BTreeMap<u64, TimerKey>,
@@ -29,6 +33,7 @@ impl Default for TimerDeliveryMarks {
         TimerDeliveryMarks {
             fired_through: TimerKey::MIN,
             pending_below_mark: BTreeMap::new(),
+            parked: BTreeMap::new(),
             recalled: BTreeSet::new(),
             last_relocated_by_segment: BTreeMap::new(),
         }
@@ -58,19 +63,56 @@ impl TimerDeliveryMarks {
         &self,
         after: Option<TimerKey>,
     ) -> impl Iterator<Item = (TimerKey, u32)> + '_ {
-        range_after(after, |bounds| self.pending_below_mark.range(bounds))
-            .map(|(key, bytes)| (*key, *bytes))
+        let unparked = range_after(after, |bounds| self.pending_below_mark.range(bounds));
+        let mut unparked = unparked.map(|(key, bytes)| (*key, *bytes)).peekable();
+        let parked = range_after(after, |bounds| self.parked.range(bounds));
+        let mut parked = parked.map(|(key, (bytes, _))| (*key, *bytes)).peekable();
+        std::iter::from_fn(move || {
+            let is_first = |it: &(TimerKey, u32)| unparked.peek().is_none_or(|other| it < other);
+            parked.next_if(is_first).or_else(|| unparked.next())
+        })
+    }
+
+    /// The stragglers that wait for nothing but their time.
+    pub(crate) fn unparked_stragglers(&self) -> impl Iterator<Item = (TimerKey, u32)> + '_ {
+        self.pending_below_mark.iter().map(|(key, bytes)| (*key, *bytes))
+    }
+
+    pub(crate) fn is_parked(&self, key: TimerKey) -> bool {
+        self.parked.contains_key(&key)
+    }
+
+    /// Sets the next timer aside as a straggler, and lets the mark pass it.
+    pub(crate) fn park(&mut self, key: TimerKey, bytes: u32, queue: QueueId) {
+        self.pending_below_mark.remove(&key);
+        self.parked.insert(key, (bytes, queue));
+        self.restore_fired(key.original());
+    }
+
+    /// Returns parked timers that are due before `end_ms` to delivery, if `is_free` says so of
+    /// their queue and due time. Returns whether there were any.
+    pub(crate) fn unpark(
+        &mut self,
+        end_ms: i64,
+        mut is_free: impl FnMut(QueueId, i64) -> bool,
+    ) -> bool {
+        let before = self.parked.len();
+        let freed =
+            self.parked.extract_if(..TimerKey::new(end_ms, 0), |key, it| is_free(it.1, key.due_ms));
+        self.pending_below_mark.extend(freed.map(|(key, (bytes, _))| (key, bytes)));
+        self.parked.len() < before
     }
 
     /// Whether a pending timer below the delivery mark is due at this time.
     pub(crate) fn has_straggler_at(&self, due_ms: i64) -> bool {
         let at = |position| TimerKey::new(due_ms, position);
         self.pending_below_mark.range(at(0)..=at(u64::MAX)).next().is_some()
+            || self.parked.range(at(0)..=at(u64::MAX)).next().is_some()
     }
 
     /// Number of pending timers below the delivery mark.
     pub(crate) fn straggler_count(&self) -> usize {
-        self.pending_below_mark.len()
+        self.pending_below_mark.len() + self.parked.len()
     }
 
     /// Recalled timers that delivery has not passed yet, after a key.
@@ -89,7 +131,9 @@ impl TimerDeliveryMarks {
 
     /// Whether a timer that was set in a segment is pending.
     pub(crate) fn is_pending(&self, base: u64, key: TimerKey) -> bool {
-        (key > self.finished_through(base) || self.pending_below_mark.contains_key(&key))
+        (key > self.finished_through(base)
+            || self.pending_below_mark.contains_key(&key)
+            || self.is_parked(key))
             && !self.is_recalled(key)
     }
 
@@ -124,11 +168,14 @@ impl TimerDeliveryMarks {
         let TimerDeliveryMarks {
             fired_through: fired,
             pending_below_mark: stragglers,
+            parked,
             recalled,
             ..
         } = self;
         if recalled.first().is_some_and(|first| first <= fired) {
-            recalled.retain(|key| key > fired || stragglers.contains_key(key));
+            recalled.retain(|key| {
+                key > fired || stragglers.contains_key(key) || parked.contains_key(key)
+            });
         }
     }
 
@@ -141,6 +188,7 @@ impl TimerDeliveryMarks {
     /// copied in key order.
     pub(crate) fn mark_relocated(&mut self, base: Option<u64>, key: TimerKey) {
         if self.pending_below_mark.remove(&key).is_none()
+            && self.parked.remove(&key).is_none()
             && let Some(base) = base
         {
             let key = key.original();
@@ -154,9 +202,11 @@ impl TimerDeliveryMarks {
         self.fired_through = self.fired_through.max(key);
     }
 
-    /// Restores a pending timer below the delivery mark from a snapshot.
+    /// Restores a pending timer below the delivery mark from a snapshot. The slice of a timer that
+    /// was parked is the only record of the mark having passed it.
     pub(crate) fn restore_straggler(&mut self, key: TimerKey, bytes: u32) {
         self.pending_below_mark.insert(key, bytes);
+        self.restore_fired(key.original());
     }
 
     /// Drops the marks of a deleted segment.
@@ -165,6 +215,7 @@ impl TimerDeliveryMarks {
         let is_in = |key: &TimerKey| (base..end).contains(&key.position);
         self.recalled.retain(|key| !is_in(key));
         self.pending_below_mark.retain(|key, _| !is_in(key));
+        self.parked.retain(|key, _| !is_in(key));
     }
 
     /// Drops the stragglers of a segment with a hole, which has no pending timers.

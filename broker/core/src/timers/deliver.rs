@@ -7,6 +7,7 @@ use crate::context::append::offset_assigner;
 use crate::interface::{Now, Outbox};
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
+use crate::timers::parking::try_park;
 use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
 use crate::timers::sources::{NextTimer, TimerLocation};
 use crate::timers::{PREFETCH_MS, STAGED_BYTES_MAX, STAGED_MAX, TimerScheduler};
@@ -44,16 +45,24 @@ impl TimerScheduler {
                 self.prefetched.add(timer);
             }
         }
-        for (key, bytes) in cx.state.timer_marks.stragglers(None) {
+        // Parked timers return many at a time, and all of them precede the staged ones.
+        let (mut staged_count, mut staged_bytes) = (0, 0);
+        self.unstaged_straggler = None;
+        for (key, bytes) in cx.state.timer_marks.unparked_stragglers() {
             if !fits(&self.prefetched, key) {
+                break;
+            }
+            if staged_count >= STAGED_MAX || staged_bytes >= STAGED_BYTES_MAX {
+                self.unstaged_straggler = Some(key);
                 break;
             }
             let is_relocating =
                 self.relocation.as_ref().is_some_and(|moving| moving.batch.contains(key));
             let segment = cx.log.segment_of(key.position);
-            if let Some(segment) =
-                segment.filter(|_| !self.prefetched.contains(key) && !is_relocating)
-            {
+            let Some(segment) = segment.filter(|_| !is_relocating) else { continue };
+            staged_count += 1;
+            staged_bytes += bytes as usize;
+            if !self.prefetched.contains(key) {
                 self.prefetched.add(TimerLocation { key, bytes, segment_base: segment.base });
             }
         }
@@ -61,11 +70,11 @@ impl TimerScheduler {
         self.read_records(cx, TimerReadPurpose::Delivery, out);
     }
 
-    /// Appends the due timers in order. Returns whether it stopped only because of the per-step
-    /// limit.
+    /// Appends the due timers in order. Returns whether the next step can continue at once.
     pub(super) fn deliver_due(&mut self, cx: &mut ShardContext, out: &mut Outbox) -> bool {
         let mut count = 0;
         let mut bytes = 0;
+        let mut has_parked = false;
         while let Some((key, staged)) = self.prefetched.first() {
             // promise: never-early
             if key.due_ms > cx.delay_clock.wall_ms
@@ -74,7 +83,10 @@ impl TimerScheduler {
             {
                 return false;
             }
-            if count >= STEP_MESSAGES_MAX || bytes >= STEP_BYTES_MAX {
+            if count >= STEP_MESSAGES_MAX
+                || bytes >= STEP_BYTES_MAX
+                || self.unstaged_straggler.is_some_and(|first| first <= key)
+            {
                 return true;
             }
             let base = staged.segment_base;
@@ -93,8 +105,16 @@ impl TimerScheduler {
                     None
                 }
             };
+            let to_park = record.as_ref().and_then(|it| self.queue_to_park(cx, it.as_slice()));
+            if to_park.is_some_and(|id| !try_park(cx, key, length, id, out)) {
+                return false;
+            }
             (count, bytes) = (count + 1, bytes + length as usize);
             self.prefetched.pop_first();
+            if to_park.is_some() {
+                has_parked = true;
+                continue;
+            }
             match record.and_then(|record| append_timer_as_message(cx, key, record.as_slice(), out))
             {
                 Some(end) => {
@@ -103,7 +123,8 @@ impl TimerScheduler {
                 None => cx.state.timer_marks.skip(key),
             }
         }
-        false
+        // Parking a straggler writes nothing, so nothing else would cause the next prefetch.
+        has_parked
     }
 
     /// Whether no earlier timer is still waiting to be staged or relocated.

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - a message is appended only when the wall clock has reached its time (promise: never-early);
-//! - messages are appended in the order of (due time, first position), whichever read ends first;
+//! - messages are appended in the order of (due time, first position), whichever read ends first.
+//!   Only those that wait for the source of a move are passed (`parking`);
 //! - a segment is deleted only when none of its timers is pending, and that is durable;
 //! - rows are in memory only for segments without an index. Pages and records in memory are bounded
 //!   by constants.
@@ -16,6 +17,7 @@
 mod batch;
 mod deliver;
 mod index_cursor;
+mod parking;
 mod read;
 mod recall;
 mod relocation;
@@ -31,6 +33,7 @@ use crate::log::Segment;
 use crate::state::timer_key::TimerKey;
 use crate::state::timer_marks::TimerDeliveryMarks;
 use crate::timers::batch::TimerReadBatch;
+use crate::timers::parking::SourceProgress;
 use crate::timers::read::PendingTimerRead;
 use crate::timers::relocation::{SegmentsNotWorthRelocating, TimerRelocation};
 use crate::timers::requests::TimerRequestJob;
@@ -51,6 +54,9 @@ pub(crate) struct TimerScheduler {
     pub(crate) sources: MergedSegmentTimers,
     /// The next timers, in the order in which they are due.
     prefetched: TimerReadBatch,
+    /// The first straggler that the last prefetch has left out for lack of memory.
+    unstaged_straggler: Option<TimerKey>,
+    source_progress: SourceProgress,
     relocation: Option<TimerRelocation>,
     declined_relocations: SegmentsNotWorthRelocating,
     /// End position of the last relocated timer.
@@ -191,8 +197,11 @@ impl TimerScheduler {
             Some(NextTimer::Known(key)) => Some(ahead(key)),
             Some(NextTimer::UnknownButAfter(_)) | None => None,
         };
-        let straggler =
-            cx.state.timer_marks.stragglers(None).find(|(key, _)| !self.prefetched.contains(*key));
+        let straggler = cx
+            .state
+            .timer_marks
+            .unparked_stragglers()
+            .find(|(key, _)| !self.prefetched.contains(*key));
         let straggler = straggler.map(|(key, _)| ahead(key));
         // A timer that is due but not delivered waits for a read, the disk or space. The end of
         // each of these causes a step.

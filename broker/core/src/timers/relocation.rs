@@ -120,8 +120,11 @@ impl TimerScheduler {
         let mut to_copy = 0;
         let mut records = 0;
         let mut frees_enough = |segment: &Segment| {
-            let left = self.sources.remaining_in(segment.base) + self.stalled_count_in(cx, segment);
-            to_copy += (left as u128 * u128::from(live)).div_ceil(u128::from(pending));
+            let parked =
+                stragglers_in(cx, *segment).filter(|it| cx.state.timer_marks.is_parked(it.0));
+            let waiting = parked.count() + self.stalled_count_in(cx, segment);
+            let left = (self.sources.remaining_in(segment.base) + waiting) as u128;
+            to_copy += (left * u128::from(live)).div_ceil(u128::from(pending));
             records += segment.index.map_or(0, |pages| u128::from(pages.record_count));
             to_copy * RECORDS_PER_TIMER_MIN as u128 <= records
         };
@@ -259,7 +262,11 @@ impl TimerScheduler {
             self.prefetched.transfer_to(batch, |key| key <= fired && is_own(key));
         }
         if batch.len() == 0 {
-            let is_far = |key: TimerKey| key.due_ms > horizon && !self.prefetched.contains(key);
+            // A parked timer can wait for as long as another broker is offline.
+            let is_far = |key: TimerKey| {
+                key.due_ms > horizon && !self.prefetched.contains(key)
+                    || cx.state.timer_marks.is_parked(key)
+            };
             for (key, bytes) in stragglers_in(cx, segment).filter(|(key, _)| is_far(*key)) {
                 if !has_capacity(batch) {
                     break;

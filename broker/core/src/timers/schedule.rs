@@ -97,7 +97,7 @@ impl ShardContext {
             return Ok(());
         }
         let text = format!(
-            "the clock of broker {} was set back, and {max} delayed messages, which is the limit (max_timers_behind), are due before the last one that was delivered",
+            "{max} delayed messages, which is the limit (max_timers_behind), are due before the last one that was delivered: the clock of broker {} was set back, or they wait for the source of a move",
             self.config.broker
         );
         Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) })
@@ -105,16 +105,25 @@ impl ShardContext {
 }
 
 impl TimerScheduler {
-    /// Whether a batch that is due would overtake a pending timer by going to its queue at once.
+    /// Whether a batch that is due would overtake a pending timer, here or on the source of a move,
+    /// by going to its queue at once.
     #[inline]
-    pub(crate) fn would_overtake(&self, cx: &ShardContext, delays: &BatchDelaySummary) -> bool {
-        delays.delayed > 0 && self.next_key(cx).is_some_and(|key| key.due_ms <= delays.latest_ms)
+    pub(crate) fn would_overtake(
+        &self,
+        cx: &ShardContext,
+        id: QueueId,
+        batch: &[u8],
+        delays: &BatchDelaySummary,
+    ) -> bool {
+        delays.delayed > 0
+            && (self.next_key(cx).is_some_and(|key| key.due_ms <= delays.latest_ms)
+                || self.must_park_batch(cx, id, batch))
     }
 
-    /// A lower bound of the keys of all pending timers.
+    /// A lower bound of the keys of all pending timers that are not parked.
     fn next_key(&self, cx: &ShardContext) -> Option<TimerKey> {
         let relocating = self.relocation.as_ref().and_then(|it| it.batch.keys().next());
-        let straggler = cx.state.timer_marks.stragglers(None).next().map(|(key, _)| key);
+        let straggler = cx.state.timer_marks.unparked_stragglers().next().map(|(key, _)| key);
         let head = self.sources.head().map(NextTimer::key);
         [self.prefetched.keys().next(), relocating, straggler, head].into_iter().flatten().min()
     }

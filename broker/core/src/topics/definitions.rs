@@ -542,7 +542,7 @@ fn with_merged_places(
     theirs: &QueuePlaces,
 ) -> TopicSettings {
     let mut moves = settings.moves_or_new(&cx.config.broker);
-    moves.merge_places(theirs, |number| cx.new_move_id(number));
+    moves.merge_places(theirs, cx.is_finalized(), |number| cx.new_move_id(number));
     // After a restore, only the source of a move may know that this broker was its target.
     let arrived = moves.places.moved().filter(|(_, place)| place.host == moves.broker);
     if let Some(first) = arrived.map(|(_, place)| place.number_on_host).min() {

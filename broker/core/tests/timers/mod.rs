@@ -1,6 +1,7 @@
 //! Delayed messages are delivered once, in order and never early, whatever happens to clock, shard
 //! and indexes.
 
+mod arrivals;
 mod delivery;
 mod random;
 mod read_errors;

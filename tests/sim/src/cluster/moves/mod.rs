@@ -326,11 +326,11 @@ impl QueueMoveSimulation {
         for (at, set) in self.sets.iter_mut().enumerate() {
             set.tick(self.clock.mono_us())?;
             for (topic, change) in set.registered_topics.iter().filter(|_| set.is_ready()) {
-                for id in change.settings.moves().filter(|it| it.needs_mover()).map(|it| it.id) {
-                    self.running_movers.entry((at, id)).or_insert_with(|| {
+                for task in change.settings.mover_tasks() {
+                    self.running_movers.entry((at, task.id)).or_insert_with(|| {
                         let mover = QueueMover::new(&set.name, self.transport.clone());
-                        let topic = topic.clone();
-                        Box::pin(async move { mover.drive_move_to_end(&topic, id).await })
+                        let (topic, task) = (topic.clone(), task.clone());
+                        Box::pin(async move { mover.run_task(&topic, &task).await })
                     });
                 }
             }
@@ -391,7 +391,7 @@ impl QueueMoveSimulation {
                 .sets
                 .iter()
                 .flat_map(|it| it.registered_topics.values())
-                .flat_map(|it| it.settings.moves());
+                .flat_map(|it| it.settings.moves().chain(it.settings.mover_tasks()));
             match moves.next() {
                 None if is_done => break,
                 left if round == 300 => {

@@ -93,14 +93,14 @@ impl SimControlPlane {
         let transport = &self.link.transport;
         transport.now_us.set(now_us);
         for (topic, change) in topics {
-            for id in change.settings.moves().filter(|it| it.needs_mover()).map(|it| it.id) {
-                self.movers.entry(id).or_insert_with(|| {
+            for task in change.settings.mover_tasks() {
+                self.movers.entry(task.id).or_insert_with(|| {
                     let mover = QueueMover::new(name, transport.clone());
-                    let topic = topic.clone();
+                    let (topic, task) = (topic.clone(), task.clone());
                     let transport = transport.clone();
                     let reason = Rc::clone(&self.move_failure);
                     Box::pin(async move {
-                        if let Err(failure) = mover.drive_move_to_end(&topic, id).await {
+                        if let Err(failure) = mover.run_task(&topic, &task).await {
                             let advice = failure.required_terms.map_or("", |_| ", or use --force");
                             reason.replace(failure.reason + advice);
                         }
