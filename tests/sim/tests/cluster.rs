@@ -94,6 +94,16 @@ fn a_restored_target_waits_30_s_for_its_source_and_reuses_no_offset() {
     }
 }
 
+/// promise: fifo
+#[test]
+fn a_delayed_message_waits_for_an_offline_source_until_that_is_forgotten() {
+    for seed in 1..=3 {
+        let delivered = |is_forgotten| moves::delayed_across_switch(seed, is_forgotten).unwrap();
+        assert_eq!(delivered(false), [vec![], vec![0, 1]], "seed {seed}");
+        assert_eq!(delivered(true), [vec![], vec![1]], "seed {seed}");
+    }
+}
+
 #[test]
 fn planted_bugs_of_moves_are_caught() {
     for bug in moves::MoveBug::ALL {

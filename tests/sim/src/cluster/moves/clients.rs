@@ -1,6 +1,7 @@
 //! The clients of one queue, and what must hold for it wherever it is:
 //! - it is open in at most one place, and an offset has one message;
 //! - each acknowledged message is there once, in order, and not early. Recalled and rolled back ones are not;
+//! - delayed messages, which have one message group, are in order within each due time;
 //! - a committed offset does not fall, a popped message stays hidden, and its receipt counts;
 //! - a compacted queue has the last value of every key;
 //! - nothing expires from a topic that is below its size limit.
@@ -193,6 +194,25 @@ impl QueueClientsAndJournal {
         self.sent.last().is_none_or(|it| it.is_acknowledged)
     }
 
+    /// Sends a delayed message to the queue's present place, until it is acknowledged.
+    pub(super) fn send_delayed(
+        &mut self,
+        world: &mut QueueMoveSimulation,
+        due_ms: i64,
+    ) -> CheckResult {
+        let kind = SentMessageKind::Delayed(due_ms);
+        self.sent.push(TrackedMessage { kind, is_acknowledged: false, is_wanted: Some(true) });
+        for _ in 0..100 {
+            self.refresh_route(world)?;
+            self.send(world)?;
+            if self.is_last_acknowledged() {
+                return Ok(());
+            }
+            world.advance(20_000)?;
+        }
+        self.queue_violation("a delayed message is not accepted".to_owned())
+    }
+
     pub(super) fn send(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
         let now_ms = world.clock.now().wall_ms;
         if self.is_last_acknowledged() {
@@ -201,8 +221,12 @@ impl QueueClientsAndJournal {
             }
             let kind = match world.random.below(if self.topic == ORDERS { 8 } else { 1 }) {
                 0..3 => SentMessageKind::Plain,
-                3 => SentMessageKind::Delayed(now_ms + world.random.between(1, 2_000) as i64),
-                4 => SentMessageKind::Delayed(now_ms + FAR_MS),
+                // Many share a due time, which may have just passed.
+                3 => {
+                    let due_ms = now_ms + world.random.between(1_000, 2_000) as i64;
+                    SentMessageKind::Delayed(due_ms - due_ms % 2_000)
+                }
+                4 => SentMessageKind::Delayed(now_ms - now_ms % 60_000 + FAR_MS),
                 7 if self.sent.len().is_multiple_of(2) => {
                     SentMessageKind::Half(Some(now_ms + FAR_MS))
                 }
@@ -247,6 +271,7 @@ impl QueueClientsAndJournal {
             keys: &[&key],
             born_ms: now_ms,
             deliver_ms: if let SentMessageKind::Delayed(due_ms) = kind { due_ms } else { 0 },
+            message_group: matches!(kind, SentMessageKind::Delayed(_)).then_some("order"),
             producer_group: matches!(kind, SentMessageKind::Half(_)).then_some("shop"),
             message_id: self.message_id(number).to_be_bytes(),
             producer_id_and_sequence: (u64::from(self.queue_id) + 1, number as u32),
@@ -290,7 +315,10 @@ impl QueueClientsAndJournal {
     }
 
     /// Fetches and checks the next messages. Returns their numbers.
-    fn fetch_next(&mut self, world: &mut QueueMoveSimulation) -> CheckResult<Vec<usize>> {
+    pub(super) fn fetch_next(
+        &mut self,
+        world: &mut QueueMoveSimulation,
+    ) -> CheckResult<Vec<usize>> {
         let (to, topic, queue) = self.address(world, &self.routed_place);
         let target = consume::FetchQueue::new(topic, queue, self.next_fetch_offset, 0, 0, 0);
         let response = world.call(to, Opcode::Fetch, &[], |fbb| {
@@ -515,6 +543,16 @@ impl QueueClientsAndJournal {
                     return self.queue_violation(format!("too often: message {number}, {sent:?}"));
                 }
                 _ => {}
+            }
+        }
+        let mut last_by_due_ms = BTreeMap::new();
+        for &number in &all {
+            if let SentMessageKind::Delayed(due_ms) = self.sent[number].kind
+                && let Some(later) = last_by_due_ms.insert(due_ms, number).filter(|it| *it > number)
+            {
+                return self.queue_violation(format!(
+                    "out of order: delayed message {later} before {number}"
+                ));
             }
         }
         all.retain(|it| self.sent[*it].kind == SentMessageKind::Plain);

@@ -7,11 +7,13 @@
 //! one more move is restored from a backup (`restores`).
 
 mod clients;
+mod delayed;
 mod planted;
 mod replica_set;
 mod replicas;
 mod restores;
 
+pub use delayed::delayed_across_switch;
 pub use planted::MoveBug;
 pub use restores::restore_without_source;
 
