@@ -43,6 +43,13 @@ pub(crate) struct RequestError {
     pub(crate) maybe_stored: bool,
 }
 
+impl RequestError {
+    /// Tells the client how long to wait before it retries.
+    pub(crate) fn with_retry_after_ms(self, retry_after_ms: u32) -> RequestError {
+        RequestError { retry_after_ms, ..self }
+    }
+}
+
 pub(crate) fn request_error(status: Status, message: impl Into<String>) -> RequestError {
     let shard = ringmq_schema::frame::ANY_SHARD;
     RequestError {

@@ -40,7 +40,7 @@ impl ShardContext {
                 self.log.backlog_bytes(),
                 2 * self.config.backlog_bytes
             );
-            return Err(RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(20));
         }
         if let Some(reason) = self.log.reserve_exhausted_reason(need) {
             let text = format!(
@@ -48,10 +48,7 @@ impl ShardContext {
                  Delete a topic, reduce retention, or free disk space",
                 self.config.broker
             );
-            return Err(RequestError {
-                retry_after_ms: 1000,
-                ..request_error(Status::DiskFull, text)
-            });
+            return Err(request_error(Status::DiskFull, text).with_retry_after_ms(1000));
         }
         Ok(())
     }
@@ -92,19 +89,16 @@ impl ShardContext {
     #[inline(always)] // A call would cost a send as much as these checks do.
     pub(crate) fn check_capacity(&self, bytes: usize) -> RequestResult {
         if let Some(text) = disk_full_reason(self, bytes) {
-            return Err(RequestError {
-                retry_after_ms: 1000,
-                ..request_error(Status::DiskFull, text)
-            });
+            return Err(request_error(Status::DiskFull, text).with_retry_after_ms(1000));
         }
         let unindexed = self.log.unindexed_segment_count();
         if unindexed >= self.config.unindexed_segments {
             let text = format!("{unindexed} full segments wait for their indexes to be written");
-            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(100));
         }
         if self.deferred.len() >= self.config.waiting_produces {
             let text = format!("{} requests are already waiting for the disk", self.deferred.len());
-            return Err(RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(20));
         }
         Ok(())
     }
@@ -229,5 +223,5 @@ fn queue_moved_error(settings: &TopicSettings, number: u32) -> RequestError {
         "queue {number} of topic {} is moving, or has moved to another broker",
         settings.name
     );
-    RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) }
+    request_error(Status::NotReady, text).with_retry_after_ms(20)
 }

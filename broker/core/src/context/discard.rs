@@ -12,7 +12,7 @@ use crate::discard::{
 };
 use crate::interface::{Action, Outbox};
 use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp, TopicSettings};
-use crate::request::{RequestError, RequestResult, request_error};
+use crate::request::{RequestResult, request_error};
 use crate::state::ShardState;
 use crate::state::records::write_change;
 use crate::state::removals::MessageRemoval;
@@ -293,10 +293,7 @@ impl ShardContext {
             self.pending_deletions.get(&ObjectId::Topic(topic))
         {
             let text = format!("topic {} was deleted on another broker", settings.name);
-            return Err(RequestError {
-                retry_after_ms: 20,
-                ..request_error(Status::NotReady, text)
-            });
+            return Err(request_error(Status::NotReady, text).with_retry_after_ms(20));
         }
         Ok(())
     }

@@ -78,7 +78,7 @@ impl ShardContext {
                 }
                 false => format!("{broker} cannot call {name}: it has functions = \"off\""),
             };
-            RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) }
+            request_error(Status::NotReady, text).with_retry_after_ms(500)
         })
     }
 

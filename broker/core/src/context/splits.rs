@@ -112,6 +112,6 @@ impl ShardContext {
              other brokers",
             self.config.broker, split.canary_group
         );
-        Err(RequestError { retry_after_ms: 200, ..request_error(Status::NotReady, text) })
+        Err(request_error(Status::NotReady, text).with_retry_after_ms(200))
     }
 }

@@ -42,7 +42,7 @@ impl PendingFetches {
                 self.len(),
                 cx.config.waiting_fetches
             );
-            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(100));
         }
         let mut pending = self.spare.pop().unwrap_or_default();
         pending.connection = reply_to.connection;
@@ -135,7 +135,7 @@ fn decode_queues(
                 "{} fetches wait on this queue already, the most allowed (max_queue_fetches)",
                 cx.config.queue_fetches
             );
-            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(100));
         }
         last = slot;
         pending.queues.push(FetchQueueCursor {

@@ -35,7 +35,7 @@ use crate::log::{ResumePoint, Segment};
 use crate::position::LogPosition;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::replicate::MasterReplication;
-use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
+use crate::request::{ReplyTo, RequestResult, request_error};
 use crate::shard::Shard;
 use crate::shard::open::RecoveredShardParts;
 use crate::state::replay::LogReplayer;
@@ -394,10 +394,7 @@ impl ReadOnlyShard {
         self.shard.dispatch(reply_to, frame, out).map_err(|error| match error.status {
             Status::UnknownTopic | Status::UnknownGroup => {
                 let text = format!("{}; only the master knows whether it is new", error.message);
-                RequestError {
-                    retry_after_ms: RETRY_AFTER_MS,
-                    ..request_error(Status::NotReady, text)
-                }
+                request_error(Status::NotReady, text).with_retry_after_ms(RETRY_AFTER_MS)
             }
             _ => error,
         })
@@ -418,10 +415,7 @@ impl ReadOnlyShard {
         if let Err(reason) = self.user("")
             && !caller.is_server()
         {
-            return Err(RequestError {
-                retry_after_ms: RETRY_AFTER_MS,
-                ..request_error(Status::NotReady, reason)
-            });
+            return Err(request_error(Status::NotReady, reason).with_retry_after_ms(RETRY_AFTER_MS));
         }
         self.shard.cx.authorize(caller, frame)
     }
@@ -457,10 +451,7 @@ impl ReadOnlyShard {
         };
         let broker = &self.shard.cx.config.broker;
         let text = format!("this slave of replica set {broker} cannot serve reads: {reason}");
-        Err(RequestError {
-            retry_after_ms: RETRY_AFTER_MS,
-            ..request_error(Status::NotReady, text)
-        })
+        Err(request_error(Status::NotReady, text).with_retry_after_ms(RETRY_AFTER_MS))
     }
 
     /// Handles a completed read of records or of an index.

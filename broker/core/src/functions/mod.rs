@@ -5,7 +5,7 @@
 use crate::context::ShardContext;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, FunctionModule, RegistryChange, RegistryOp};
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::topics::changes::RegistryCoordinator;
 use ringmq_access::AclResource;
 use ringmq_function::WasmFunction;
@@ -36,10 +36,7 @@ impl RegistryCoordinator {
         // After the response, every shard must filter with this version.
         if registry.has_staged_function() || self.is_propagating(known) {
             let text = "a function is being changed at this moment";
-            return Err(RequestError {
-                retry_after_ms: 20,
-                ..request_error(Status::NotReady, text)
-            });
+            return Err(request_error(Status::NotReady, text).with_retry_after_ms(20));
         }
         let known = known.map_or(0, |known| known.origin.changed_stamp);
         if request.change() > 0 && request.change() == known {

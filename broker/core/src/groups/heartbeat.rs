@@ -132,7 +132,7 @@ impl GroupCoordinator {
         cx.check_group_limit(&name)?;
         if self.awaiting_group.len() >= AWAITING_GROUP_MAX {
             let text = "too many heartbeats wait for groups that are being created";
-            return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(200));
         }
         let is_requested = self.awaiting_group.iter().any(|(_, waiting)| waiting.group == name);
         // A member waits only once: its earlier heartbeat is rejected.
@@ -211,7 +211,7 @@ impl GroupCoordinator {
                 let text = "a member of another kind has lost its connection and may come back";
                 let left_ms = at_us.saturating_sub(now.mono_us) / 1000;
                 let retry_after_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).saturating_add(100);
-                RequestError { retry_after_ms, ..request_error(Status::NotReady, text) }
+                request_error(Status::NotReady, text).with_retry_after_ms(retry_after_ms)
             }
             HeartbeatRejection::TooManyMembers(max) => request_error(
                 Status::TooMany,
@@ -616,7 +616,7 @@ impl GroupCoordinator {
     /// Rejects all pending group requests because the shard stops; their clients retry.
     pub(crate) fn abort_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let text = format!("broker {} is stopping", cx.config.broker);
-        let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
+        let error = request_error(Status::NotReady, text).with_retry_after_ms(500);
         self.pending_starts.abort_group_starts(cx, None, &error, out);
         self.abort_gateway_polls(cx, &error, out);
         self.abort_lock_requests(cx, None, &error, out);
@@ -705,7 +705,7 @@ fn reject_heartbeat(
 
 fn group_not_ready_error() -> RequestError {
     let text = "the group is still being created";
-    RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) }
+    request_error(Status::NotReady, text).with_retry_after_ms(500)
 }
 
 fn heartbeat_reply_to(connection: u64, correlation: u64) -> ReplyTo {

@@ -55,7 +55,7 @@ impl GroupCoordinator {
         if self.pending_locks.get(&id).is_some_and(|waiting| waiting.len() >= max) {
             let text =
                 format!("{max} requests for locks of group {name} wait already (max_members)");
-            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(100));
         }
         let state = self.group_state(cx, id);
         let mut has_changed = state.leases.expire(now_us);

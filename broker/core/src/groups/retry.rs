@@ -220,7 +220,7 @@ pub(super) fn retry_or_dlq_queue(
     cx.check_topic_fits(&settings)?;
     cx.send_to_shard(HOME_SHARD, PeerMessage::EnsureGroupTopic { group, dead_letters }, out);
     let text = format!("topic {} is being created", settings.name);
-    Err(RequestError { retry_after_ms: TOPIC_CREATION_MS, ..request_error(Status::NotReady, text) })
+    Err(request_error(Status::NotReady, text).with_retry_after_ms(TOPIC_CREATION_MS))
 }
 
 /// Copies a record, with its header addressed to a group's retry or dead-letter queue.
@@ -259,7 +259,7 @@ pub(super) fn requeue_for_pop(
     if offset >= flights.next_offset() && cx.split_side(group, id.topic).is_some() {
         // promise: canary. The split may make the group skip the message.
         let text = format!("the group's consumers have not reached offset {offset} yet");
-        return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
+        return Err(request_error(Status::Busy, text).with_retry_after_ms(200));
     }
     let next_in_flight = flights.iter_after(offset.checked_sub(1)).next();
     if offset >= flights.next_offset() || next_in_flight.is_some_and(|(at, _)| at == offset) {
@@ -272,7 +272,7 @@ pub(super) fn requeue_for_pop(
             "{max} messages of the queue are in flight or wait to be redelivered, the most \
              allowed: the group's consumers must acknowledge some first"
         );
-        return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
+        return Err(request_error(Status::Busy, text).with_retry_after_ms(200));
     }
     if cx.state.offsets.get(group, id).committed > Some(offset) {
         let to = CommittedOffset { group, queue: id, offset, failed_attempts: 0 };

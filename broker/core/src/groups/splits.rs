@@ -129,5 +129,5 @@ fn refusal(text: String) -> RequestError {
 }
 
 fn not_ready(text: String) -> RequestError {
-    RequestError { retry_after_ms: 200, ..request_error(Status::NotReady, text) }
+    request_error(Status::NotReady, text).with_retry_after_ms(200)
 }

@@ -138,10 +138,7 @@ impl PendingGroupStarts {
         if let Some(in_flight) = self.in_flight.get_mut(&group) {
             if in_flight.queued.len() >= QUEUED_MAX {
                 let text = "too many members are joining the group at once";
-                return Err(RequestError {
-                    retry_after_ms: 200,
-                    ..request_error(Status::Busy, text)
-                });
+                return Err(request_error(Status::Busy, text).with_retry_after_ms(200));
             }
             in_flight.queued.push_back(request);
             return Ok(());
@@ -260,7 +257,7 @@ impl PendingGroupStarts {
             !in_flight.awaited_shards.is_empty() && now.mono_us > in_flight.since_us + TIMEOUT_US
         };
         let text = "the shards of this broker have not yet confirmed the group's start offsets";
-        let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
+        let error = request_error(Status::NotReady, text).with_retry_after_ms(500);
         let expired: Vec<InFlightGroupStart> =
             self.in_flight.extract_if(.., expired).map(|(_, expired)| expired).collect();
         reject_group_starts(cx, expired, &error, out);
@@ -305,7 +302,7 @@ fn request_group_and_reject(cx: &mut ShardContext, name: &str, out: &mut Outbox)
     cx.check_group_limit(name)?;
     cx.request_group_creation(name, out);
     let text = "the group is being created";
-    Err(RequestError { retry_after_ms: 5, ..request_error(Status::NotReady, text) })
+    Err(request_error(Status::NotReady, text).with_retry_after_ms(5))
 }
 
 /// Returns what all shards have to do next; `None` if nothing is left.

@@ -11,7 +11,7 @@ use crate::peer::QueueId;
 use crate::pop::pending::PendingPops;
 use crate::queue::locate::IndexPageRange;
 use crate::reads::DiskReadOwner;
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_schema::consume::{CountMessages, CountMessagesAnswer, CountMessagesAnswerArgs};
 use ringmq_schema::error::Status;
 use std::rc::Rc;
@@ -155,6 +155,6 @@ pub(super) fn reject_count(cx: &mut ShardContext, count: &CountLookup, out: &mut
         "the index of the segment with offset {} of queue {} is unreadable or being rebuilt",
         count.next_offset, count.id.queue
     );
-    let error = RequestError { retry_after_ms: 1000, ..request_error(Status::ReadFailed, text) };
+    let error = request_error(Status::ReadFailed, text).with_retry_after_ms(1000);
     cx.reject(count.reply_to, &error, out);
 }

@@ -30,7 +30,7 @@ use crate::lookup::find::MessageLookup;
 use crate::peer::QueueId;
 use crate::queue::locate::IndexPageRange;
 use crate::reads::{DiskReadOwner, ReadId};
-use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
+use crate::request::{ReplyTo, RequestResult, request_error};
 use ringmq_schema::error::Status;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -143,7 +143,7 @@ impl ActiveLookups {
             return Ok(());
         }
         let text = format!("{max} lookups are already in flight, the most allowed (max_lookups)");
-        Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) })
+        Err(request_error(Status::Busy, text).with_retry_after_ms(100))
     }
 
     fn start_lookup(&mut self, cx: &mut ShardContext, job: LookupJob, out: &mut Outbox) {
@@ -291,8 +291,7 @@ impl ActiveLookups {
         self.counting.clear();
         for (_, job) in left {
             let text = format!("shard {} is stopping", cx.config.shard);
-            let error =
-                RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) };
+            let error = request_error(Status::NotReady, text).with_retry_after_ms(100);
             cx.reject(job.reply_to(), &error, out);
         }
     }

@@ -131,7 +131,7 @@ fn not_found(cx: &ShardContext, find: &MessageLookup) -> RequestError {
             "shard {shard} could not read {} segments or records where the message may be",
             find.unreadable
         );
-        return RequestError { retry_after_ms: 1000, ..request_error(Status::ReadFailed, text) };
+        return request_error(Status::ReadFailed, text).with_retry_after_ms(1000);
     }
     let broker = &cx.config.broker;
     let text = match find.query {

@@ -93,7 +93,7 @@ impl PendingPops {
                 "{} pops wait already; the limit is {max} (max_waiting_fetches)",
                 self.len()
             );
-            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(100));
         }
         let invisible_ms = request.invisible_ms();
         let settings = cx.state.registry.group(group).map(|group| &group.settings);

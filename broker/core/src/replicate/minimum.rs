@@ -13,7 +13,7 @@ use crate::config::{ReplicationConfig, ReplicationMode, ShardConfig};
 use crate::context::ShardContext;
 use crate::interface::Outbox;
 use crate::log::replica_page::{ROSTER_MAX, ReplicaPage, UNKNOWN_REPLICA};
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_schema::admin::{ForgetPeerAnswer, ForgetPeerAnswerArgs};
 use ringmq_schema::controller::ForgetReplica;
 use ringmq_schema::error::Status;
@@ -107,7 +107,7 @@ impl MasterReplication {
             self.in_sync_count(),
             settings.min_in_sync
         );
-        Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
+        Err(request_error(Status::NotReady, text).with_retry_after_ms(100))
     }
 
     /// Whether a slave counts for `min_in_sync`.

@@ -53,7 +53,7 @@ use crate::replicate::outliers::DiskComparison;
 use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::replicate::slave::{ConnectedSlave, SlaveSyncState};
 use crate::replicate::view::{ShardReplicationView, SlaveView};
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
 use ringmq_schema::replicate::{
     ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsAnswerArgs, ReplicateFetch,
@@ -428,10 +428,7 @@ impl MasterReplication {
         if !self.replica_page.is_durable() {
             if !self.replica_page.try_defer_handshake(reply_to, table) {
                 let text = "other slaves already wait for the replica page of this master";
-                return Err(RequestError {
-                    retry_after_ms: 1000,
-                    ..request_error(Status::Busy, text)
-                });
+                return Err(request_error(Status::Busy, text).with_retry_after_ms(1000));
             }
             if !self.replica_page.is_writing() {
                 self.store_replica_page(cx, out);
@@ -491,10 +488,7 @@ impl MasterReplication {
                 Ok(()) => self.handle_handshake(cx, reply_to, &table, out),
                 Err(error) => {
                     let text = format!("the replica page of the master cannot be written: {error}");
-                    Err(RequestError {
-                        retry_after_ms: 1000,
-                        ..request_error(Status::NotReady, text)
-                    })
+                    Err(request_error(Status::NotReady, text).with_retry_after_ms(1000))
                 }
             };
             if let Err(error) = handled {
@@ -526,10 +520,7 @@ impl MasterReplication {
                  --broker-id",
                 cx.config.broker
             );
-            return Err(RequestError {
-                retry_after_ms: 1000,
-                ..request_error(Status::Denied, text)
-            });
+            return Err(request_error(Status::Denied, text).with_retry_after_ms(1000));
         }
         if self.slaves.len() >= SLAVES_MAX && before.is_none() {
             let text = format!("a master has at most {SLAVES_MAX} slaves");

@@ -47,7 +47,7 @@ impl RepairReadsForReplicas {
         }
         if self.0.len() >= RANGES_MAX {
             let text = format!("{RANGES_MAX} ranges are already being read, the most allowed");
-            return Err(RequestError { retry_after_ms: 10, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(10));
         }
         self.0.insert(number, (reply_to, position));
         let read = ReadId { owner: DiskReadOwner::Replication, number }.encode();

@@ -136,7 +136,7 @@ impl ReplyRouter {
                  (max_waiting_replies) and {} bytes (max_reply_bytes)",
                 cx.config.waiting_replies, cx.config.reply_bytes
             );
-            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(100));
         }
         self.next_number += 1;
         // Reply numbers also grow across restarts: a requester confirms by number.
@@ -160,7 +160,7 @@ impl ReplyRouter {
     fn unknown_inbox_error(&self, cx: &mut ShardContext, name: &str) -> RequestError {
         if cx.now.mono_us < cx.opened_at.mono_us + STARTUP_GRACE_US {
             let text = "the broker started a moment ago: the requester may not be back yet";
-            return RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) };
+            return request_error(Status::NotReady, text).with_retry_after_ms(100);
         }
         cx.metrics.replies_dropped += 1;
         let text =

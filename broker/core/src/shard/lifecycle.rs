@@ -7,7 +7,7 @@
 use crate::format::DataFormat;
 use crate::interface::{Action, MetadataSyncStatus, Outbox};
 use crate::peer::PeerMessage;
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::shard::Shard;
 use ringmq_schema::admin::FinalizeFormat;
 use ringmq_schema::error::Status;
@@ -79,7 +79,7 @@ impl Shard {
             return Ok(());
         };
         let text = format!("shard {} is {state}", cx.config.shard);
-        Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
+        Err(request_error(Status::NotReady, text).with_retry_after_ms(100))
     }
 
     /// Upgrades the data directory to the newest format. Slaves learn it as they replicate.

@@ -4,7 +4,7 @@
 
 use crate::context::ShardContext;
 use crate::interface::{ConnectionId, Outbox};
-use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
+use crate::request::{ReplyTo, RequestResult, request_error};
 use crate::shard::Shard;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
@@ -57,6 +57,6 @@ impl ShardContext {
              {max_ms} ms are allowed (max_request_wait, and the sender's own deadline)",
             self.config.broker
         );
-        Err(RequestError { retry_after_ms: RETRY_AFTER_MS, ..request_error(Status::Busy, text) })
+        Err(request_error(Status::Busy, text).with_retry_after_ms(RETRY_AFTER_MS))
     }
 }

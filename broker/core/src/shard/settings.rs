@@ -8,7 +8,7 @@
 
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp};
-use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
+use crate::request::{ReplyTo, RequestResult, push_frame, request_error};
 use crate::settings::{ReplicaSetSettings, SettingOverridesRequest};
 use crate::shard::Shard;
 use ringmq_schema::error::Status;
@@ -92,10 +92,7 @@ impl Shard {
         if cx.stopping || self.replicas.write_obstacle(cx).is_some() {
             let text =
                 "this master is stopping or handing over, or has lost contact with its slaves";
-            return Err(RequestError {
-                retry_after_ms: 100,
-                ..request_error(Status::NotReady, text)
-            });
+            return Err(request_error(Status::NotReady, text).with_retry_after_ms(100));
         }
         self.changes.check_can_change_on_full_disk(cx)
     }

@@ -151,7 +151,7 @@ impl RegistryCoordinator {
             }
             Some(home) if !home.are_shards_synced() => {
                 let text = "the broker is starting: not all shards have all topics yet";
-                Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
+                Err(request_error(Status::NotReady, text).with_retry_after_ms(100))
             }
             Some(_) => Ok(()),
         }
@@ -507,7 +507,7 @@ impl ShardContext {
 
 fn change_in_progress_error(name: &str) -> RequestError {
     let text = format!("{name} is being changed at this moment");
-    RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) }
+    request_error(Status::NotReady, text).with_retry_after_ms(20)
 }
 
 /// Sends every user to the name servers.

@@ -105,7 +105,7 @@ fn check_new_transaction(cx: &ShardContext, batch: &[u8]) -> RequestResult {
             "{max} transactions are open on {}, the most allowed (max_open_transactions)",
             location()
         );
-        return Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) });
+        return Err(request_error(Status::Busy, text).with_retry_after_ms(1000));
     }
     let Some(found) = record::records(batch).flatten().next() else { return Ok(()) };
     let message =

@@ -355,10 +355,7 @@ impl TransactionCoordinator {
         }
         if self.check_backs.polls.len() >= cx.config.waiting_fetches {
             let text = format!("{} producers wait already", self.check_backs.polls.len());
-            return Err(crate::request::RequestError {
-                retry_after_ms: 1000,
-                ..request_error(Status::Busy, text)
-            });
+            return Err(request_error(Status::Busy, text).with_retry_after_ms(1000));
         }
         let wait_us = u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000;
         let groups = groups.iter().map(Box::from).collect();

@@ -111,8 +111,7 @@ impl TransactionCoordinator {
     ) {
         let HalfReadPurpose::Commit(reply_to, _) = purpose else { return };
         let text = format!("shard {} is stopping", cx.config.shard);
-        let stopping =
-            RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) };
+        let stopping = request_error(Status::NotReady, text).with_retry_after_ms(100);
         cx.reject(reply_to, &check_not_failed(cx).err().unwrap_or(stopping), out);
     }
 
@@ -126,8 +125,7 @@ impl TransactionCoordinator {
     ) {
         cx.metrics.failed_reads += 1;
         let text = "the half message cannot be read from the disk: the transaction stays open";
-        let rejection =
-            RequestError { retry_after_ms: 1000, ..request_error(Status::ReadFailed, text) };
+        let rejection = request_error(Status::ReadFailed, text).with_retry_after_ms(1000);
         self.reject_or_retry(cx, transaction_id, purpose, &rejection, out);
     }
 
@@ -140,7 +138,7 @@ impl TransactionCoordinator {
         out: &mut Outbox,
     ) {
         let text = "the half message is being moved in the log";
-        let rejection = RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) };
+        let rejection = request_error(Status::Busy, text).with_retry_after_ms(20);
         self.reject_or_retry(cx, transaction_id, purpose, &rejection, out);
     }
 

@@ -35,10 +35,7 @@ impl RegistryCoordinator {
         self.check_can_change_on_full_disk(cx)?;
         if cx.state.registry.has_staged_user() {
             let text = "another user is being changed at this moment";
-            return Err(RequestError {
-                retry_after_ms: 20,
-                ..request_error(Status::NotReady, text)
-            });
+            return Err(request_error(Status::NotReady, text).with_retry_after_ms(20));
         }
         if let Some(keys) = request.own_keys() {
             return self.change_password(cx, reply_to, &keys, out);

@@ -9,7 +9,7 @@
 use crate::context::ShardContext;
 use crate::interface::Outbox;
 use crate::peer::{PeerMessage, QueueId};
-use crate::request::{RequestError, RequestResult, request_error};
+use crate::request::{RequestResult, request_error};
 use crate::state::quota_usage::StorageQuotaUsage;
 use crate::state::registry::RegisteredTopic;
 use ringmq_access::{AclResource, AclRule, Action, ResourcePattern, User};
@@ -171,7 +171,7 @@ impl ShardContext {
                 self.quota_usage.scanned_state = None;
                 return Ok(());
             };
-        Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) })
+        Err(request_error(Status::Busy, text).with_retry_after_ms(1000))
     }
 
     /// Whether a user whom this topic counts against is near its limit of stored bytes.
