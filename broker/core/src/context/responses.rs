@@ -19,9 +19,7 @@ impl ShardContext {
         &mut self,
         reply_to: ReplyTo,
         out: &mut Outbox,
-        build: impl FnOnce(
-            &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>,
-        ) -> ringmq_schema::flatbuffers::WIPOffset<T>,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         if reply_to.one_way {
             return;

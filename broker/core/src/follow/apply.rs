@@ -44,7 +44,7 @@ struct UnappliedUnitsRead {
 }
 
 /// Units that wait for the high watermark before the tables for readers get them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ApplyQueue {
     runs: VecDeque<ReceivedUnits>,
     bytes: usize,
@@ -53,10 +53,6 @@ pub(super) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    pub(super) fn new() -> ApplyQueue {
-        ApplyQueue { runs: VecDeque::new(), bytes: 0, read: None, retry_us: 0 }
-    }
-
     /// Queues units received from the master, if they fit in memory. Without a block the range is a
     /// hole.
     pub(super) fn push(&mut self, range: Range<LogPosition>, block: Option<Rc<LogBlock>>) {

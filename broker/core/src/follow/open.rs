@@ -110,7 +110,7 @@ impl SlaveShard {
             epoch,
             recovered_epoch: epoch_key,
             writes: ReplicatedWriteQueue::new(end),
-            apply_queue: ApplyQueue::new(),
+            apply_queue: ApplyQueue::default(),
             readers,
             holes: VecDeque::new(),
             punches: VecDeque::new(),

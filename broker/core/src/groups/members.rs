@@ -654,4 +654,4 @@ fn format_subscriptions(subscriptions: &[TopicSubscription]) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

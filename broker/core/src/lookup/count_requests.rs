@@ -82,13 +82,7 @@ impl ActiveLookups {
         name: IndexPageRange,
         out: &mut Outbox,
     ) {
-        let changes = cx.indexes.generation();
-        let read = self.register_read(LookupRead {
-            lookup,
-            part: 0,
-            target: LookupReadTarget::IndexPagesForCount(name),
-            index_generation: changes,
-        });
+        let read = self.register_read(cx, lookup, 0, LookupReadTarget::IndexPagesForCount(name));
         cx.metrics.index_reads += u64::from(name.count);
         let at = u64::from(name.first_page) * PAGE_BYTES as u64;
         let bytes = name.count * PAGE_BYTES as u32;

@@ -128,9 +128,16 @@ impl ActiveLookups {
     }
 
     /// Registers a read, and returns its id.
-    fn register_read(&mut self, reading: LookupRead) -> ReadId {
+    fn register_read(
+        &mut self,
+        cx: &ShardContext,
+        lookup: u64,
+        part: usize,
+        target: LookupReadTarget,
+    ) -> ReadId {
         let read = ReadId { owner: DiskReadOwner::Lookups, number: self.next_id() };
-        self.reads.insert(read.number, reading);
+        let index_generation = cx.indexes.generation();
+        self.reads.insert(read.number, LookupRead { lookup, part, target, index_generation });
         read
     }
 }
@@ -185,13 +192,7 @@ impl ActiveLookups {
         name: IndexPageRange,
         out: &mut Outbox,
     ) {
-        let changes = cx.indexes.generation();
-        let read = self.register_read(LookupRead {
-            lookup,
-            part,
-            target: LookupReadTarget::IndexPage(name),
-            index_generation: changes,
-        });
+        let read = self.register_read(cx, lookup, part, LookupReadTarget::IndexPage(name));
         cx.metrics.index_reads += 1;
         let at = u64::from(name.first_page) * PAGE_BYTES as u64;
         let bytes = PAGE_BYTES as u32;
@@ -208,13 +209,7 @@ impl ActiveLookups {
         bytes: u32,
         out: &mut Outbox,
     ) {
-        let changes = cx.indexes.generation();
-        let read = self.register_read(LookupRead {
-            lookup,
-            part,
-            index_generation: changes,
-            target: LookupReadTarget::Log(position),
-        });
+        let read = self.register_read(cx, lookup, part, LookupReadTarget::Log(position));
         cx.metrics.read_bytes += u64::from(bytes);
         out.actions.push(Action::Read { read: read.encode(), position, bytes });
     }

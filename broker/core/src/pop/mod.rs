@@ -361,10 +361,7 @@ fn requested_queues(
         let named = named.iter().map(|q| (QueueId { topic, queue: q.queue() }, q.start()));
         return Ok(named.collect());
     }
-    let settings = match cx.state.registry.topic(topic) {
-        Some(topic) => &topic.settings,
-        None => return Err(unknown_topic(topic)),
-    };
+    let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     let shard = cx.config.shard;
     let shards = cx.config.shards;
     let mine = |queue: &u32| shard_of_queue(topic, *queue, shards) == shard;

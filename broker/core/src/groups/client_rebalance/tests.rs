@@ -3,8 +3,8 @@
 use crate::groups::assignment::TopicQueuesOnBroker;
 use crate::groups::averagely::assign_averagely;
 use crate::groups::client_rebalance::{ClientRebalance, GATEWAY_TIMEOUT_US, GatewayConsumers};
+use crate::groups::members::tests::heartbeat;
 use crate::groups::members::{ConsumerGroupState, MemberHeartbeat};
-use crate::groups::subscriptions::TopicSubscription;
 use crate::peer::{GroupMemberId, QueueId};
 use ringmq_schema::placement::mix_bits;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,23 +63,7 @@ impl RebalanceSimulation {
             state.map(|s| (s.version, s.assigned_queues.clone())).unwrap_or_default();
         let held: BTreeSet<QueueId> = queues.iter().map(|(queue, _)| *queue).collect();
         self.members.insert(member, held.clone());
-        let topic = "t".to_owned();
-        let heartbeat = MemberHeartbeat {
-            group: "g".to_owned(),
-            member,
-            client: String::new(),
-            model: 0,
-            longest_running: None,
-            blocked_bytes: 0,
-            requires_same_subscriptions: false,
-            subscriptions: vec![TopicSubscription { topic, kind: 0, expression: "*".to_owned() }],
-            session_timeout_us: 10_000_000,
-            known_version,
-            wait_us: 0,
-            held_queues: held,
-            connection: 1,
-            correlation: 1,
-        };
+        let heartbeat = MemberHeartbeat { wait_us: 0, ..heartbeat(member, known_version, &queues) };
         self.group.apply_heartbeat(&heartbeat, self.now_us, 100, GRACE_US).unwrap();
         self.group.join_window.close();
     }

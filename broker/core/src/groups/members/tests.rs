@@ -12,7 +12,7 @@ use crate::peer::QueueOwnership;
 
 const GRACE_US: u64 = 2_000_000;
 
-fn heartbeat(
+pub(in crate::groups) fn heartbeat(
     member: GroupMemberId,
     known_version: u64,
     held: &[(QueueId, u32)],
