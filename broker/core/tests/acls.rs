@@ -61,6 +61,10 @@ fn random_user(random: &mut XorShiftRng, name: &str) -> User {
     }
 }
 
+pub(crate) fn administrator(name: &str) -> User {
+    User { is_administrator: true, ..User::new(name, ScramKeys::decoy_for_unknown_user(b"", name)) }
+}
+
 pub(crate) fn change_user(shard: &mut TestShard, user: &User, creates: bool) {
     shard.call_ok(Opcode::ChangeAccess, |fbb| {
         let user = Some(user.write(fbb, true));

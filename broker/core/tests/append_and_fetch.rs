@@ -1,10 +1,8 @@
 //! Producing to one shard, and fetching from it.
 
-use crate::harness::{
-    FilterSpec, MemoryFiles, TestShard, body_numbers, build_batch, config, fetch_from,
-};
+use crate::harness::{FilterSpec, TestShard, body_numbers, build_batch, config, fetch_from};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{FetchAnswer, FetchArgs, FetchQueue};
+use ringmq_schema::consume::{FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
 
@@ -16,8 +14,7 @@ fn a_message_comes_out_as_it_went_in() {
     assert_eq!(response.read::<ProduceAnswer>().base_offset(), 0);
     let response = shard.fetch_at_once(topic, 1, 0);
     assert_eq!(body_numbers(&response.records), [100, 101, 102]);
-    let table = response.read::<FetchAnswer>();
-    assert_eq!(table.queues().unwrap().get(0).next_offset(), 3);
+    assert_eq!(response.first_queue().unwrap().next_offset(), 3);
 }
 
 /// promise: ack-is-durable, prefix
@@ -26,8 +23,7 @@ fn nothing_is_acknowledged_or_visible_before_its_write_completes() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 10_000);
     shard.hold_writes = true;
-    let sent = shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    let sent = shard.produce_in_turn(topic, 0, 1, 1, 10, Flush::Sync);
     assert!(shard.take_response(sent).is_none() && shard.take_response(fetch).is_none());
     shard.finish_writes();
     assert!(shard.take_response(sent).is_some());
@@ -37,16 +33,14 @@ fn nothing_is_acknowledged_or_visible_before_its_write_completes() {
 #[test]
 fn a_waiting_consumer_makes_async_messages_durable_at_once() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
-    let sent = shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Async);
-    shard.handle(Input::TurnEnd);
+    let sent = shard.produce_in_turn(topic, 0, 1, 1, 10, Flush::Async);
     assert!(shard.take_response(sent).is_some());
     assert_eq!(shard.syncs, 0, "no consumer waits");
     let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 10_000);
     shard.handle(Input::TurnEnd);
     assert_eq!(shard.syncs, 1);
     assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [1]);
-    shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Async);
-    shard.handle(Input::TurnEnd);
+    shard.produce_in_turn(topic, 0, 2, 1, 10, Flush::Async);
     assert_eq!(shard.syncs, 1);
     shard.advance(500);
     assert_eq!(shard.syncs, 2, "after 500 ms in any case");
@@ -73,8 +67,7 @@ fn small_records_are_collected_while_writes_are_in_flight() {
     shard.hold_writes = true;
     let before = shard.writes.len();
     for n in 0..100 {
-        shard.produce_numbered(topic, 0, n, 1, 500, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, n, 1, 500, Flush::Sync);
     }
     assert_eq!(shard.writes.len() - before, 2, "two small units are in flight");
     shard.finish_writes();
@@ -85,13 +78,11 @@ fn small_records_are_collected_while_writes_are_in_flight() {
 
 #[test]
 fn everything_is_there_after_a_restart_across_segments() {
-    let files = MemoryFiles::default();
-    let mut shard = TestShard::open(config(), files.clone());
-    let topic = shard.create_topic("orders", 2);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
+    let files = shard.files.clone();
     for n in 0..400 {
         let queue = (n % 2) as u32;
-        shard.produce_numbered(topic, queue, n * 10, 10, 1000, Flush::Default);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, queue, n * 10, 10, 1000, Flush::Default);
     }
     assert!(shard.responses.iter().all(|a| a.status == Status::Ok));
     assert!(files.0.borrow().len() > 4);
@@ -102,8 +93,7 @@ fn everything_is_there_after_a_restart_across_segments() {
         let mut offset = 0;
         while offset < 2000 {
             let response = shard.fetch_in_turn(topic, queue, offset);
-            let table = response.read::<FetchAnswer>();
-            let next = table.queues().unwrap().get(0).next_offset();
+            let next = response.first_queue().unwrap().next_offset();
             assert!(next > offset);
             all.extend(body_numbers(&response.records));
             offset = next;
@@ -120,24 +110,20 @@ fn everything_is_there_after_a_restart_across_segments() {
 #[test]
 fn filters_skip_messages_that_do_not_match() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
-    shard.produce_numbered(topic, 0, 0, 10, 10, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    shard.produce_in_turn(topic, 0, 0, 10, 10, Flush::Sync);
     let filters = [FilterSpec::TagHashes(&[ringmq_schema::record::tag_hash("odd")])];
     let response =
         shard.call_fetch(&[FetchQueue::new(topic, 0, 0, 0, 1, 0)], &filters, FetchArgs::default());
     assert_eq!(body_numbers(&response.records), [1, 3, 5, 7, 9]);
-    let table = response.read::<FetchAnswer>();
-    assert_eq!(table.queues().unwrap().get(0).next_offset(), 10);
+    assert_eq!(response.first_queue().unwrap().next_offset(), 10);
 }
 
 #[test]
 fn a_failed_write_stops_writing_but_not_reading() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
-    shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    shard.produce_in_turn(topic, 0, 1, 1, 10, Flush::Sync);
     shard.hold_writes = true;
-    let lost = shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    let lost = shard.produce_in_turn(topic, 0, 2, 1, 10, Flush::Sync);
     let write = shard.held_writes[0];
     let error = ringmq_core::DiskError { operation: "write".into(), reason: "EIO".into() };
     shard.handle(Input::Written { write, result: Err(error) });
@@ -151,15 +137,13 @@ fn a_failed_write_stops_writing_but_not_reading() {
 #[test]
 fn stop_makes_everything_durable_and_an_idle_shard_writes_nothing() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
-    shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Async);
-    shard.handle(Input::TurnEnd);
+    shard.produce_in_turn(topic, 0, 1, 1, 10, Flush::Async);
     shard.advance(500);
     shard.advance(500);
     let writes = shard.writes.len();
     shard.advance_in_steps(10, 1000);
     assert_eq!(shard.writes.len(), writes);
-    shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Async);
-    shard.handle(Input::TurnEnd);
+    shard.produce_in_turn(topic, 0, 2, 1, 10, Flush::Async);
     shard.handle(Input::Stop);
     assert!(shard.stopped);
     let metrics = shard.core.metrics();
@@ -176,8 +160,7 @@ fn a_segment_that_cannot_be_created_is_tried_again() {
     shard.disk_full = true;
     let mut stored = 0;
     let rejected = loop {
-        let sent = shard.produce_numbered(topic, 0, stored, 1, 100_000, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        let sent = shard.produce_in_turn(topic, 0, stored, 1, 100_000, Flush::Sync);
         match shard.take_response(sent) {
             Some(response) if response.status == Status::Ok => stored += 1,
             Some(response) => break response.status,
@@ -188,11 +171,7 @@ fn a_segment_that_cannot_be_created_is_tried_again() {
     };
     assert_eq!(rejected, Status::DiskFull);
     assert!(shard.core.failure().is_none());
-    let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
-    assert!(
-        !body_numbers(&shard.take_response(fetch).unwrap().records).is_empty(),
-        "reads continue"
-    );
+    assert!(!body_numbers(&shard.fetch_at_once(topic, 0, 0).records).is_empty(), "reads continue");
     // Records that may free space are accepted and durable: some kilobytes are reserved for them.
     (0..20).for_each(|number| shard.delete_topic(&format!("old-{number}")));
     assert!(shard.disk_full);
@@ -237,16 +216,14 @@ fn a_filter_that_matches_nothing_returns_the_offset_where_it_stopped() {
     let config = ringmq_core::ShardConfig { tail_cache_bytes: 64 << 20, ..config() };
     let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     for n in 0..60 {
-        shard.produce_numbered(topic, 0, n * 1000, 1000, 8, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, n * 1000, 1000, 8, Flush::Sync);
     }
     let mut next_from = |offset: u64| {
         let filters = [FilterSpec::TagHashes(&[1u32])];
         let args = FetchArgs { wait_ms: 10_000, ..FetchArgs::default() };
         let sent = shard.send_fetch(&[FetchQueue::new(topic, 0, offset, 0, 1, 0)], &filters, args);
         let response = shard.take_response(sent)?;
-        let table = response.read::<FetchAnswer>();
-        Some(table.queues().unwrap().get(0).next_offset())
+        Some(response.first_queue().unwrap().next_offset())
     };
     assert_eq!(next_from(0), Some(50_000), "at once, not when the wait is over");
     assert_eq!(next_from(50_000), None, "the rest was examined, so the fetch waits for more");

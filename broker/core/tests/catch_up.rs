@@ -31,14 +31,12 @@ pub(crate) fn fill_backlog(
 ) -> (TestShard, u32) {
     let (mut shard, topic) = TestShard::with_topic(config, "orders", queues);
     let other = shard.create_topic("other", 1);
-    let mut send = |topic: u32, queue: u32, first: u64, bytes: usize| {
-        shard.store_numbered(topic, queue, first, BATCH, bytes);
-    };
     for batch in 0..batches {
-        (0..queues).for_each(|queue| send(topic, queue, batch * BATCH, body_bytes));
+        (0..queues)
+            .for_each(|queue| shard.store_numbered(topic, queue, batch * BATCH, BATCH, body_bytes));
     }
     // Continues until the last segment with messages of the topic is sealed and indexed.
-    (0..40).for_each(|n| send(other, 0, n * BATCH, 2000));
+    (0..40).for_each(|n| shard.store_numbered(other, 0, n * BATCH, BATCH, 2000));
     (shard, topic)
 }
 
@@ -91,7 +89,6 @@ fn indexes_are_read_ahead_of_a_consumer_that_catches_up() {
         shard.hold_reads = true;
         let sent = consumer.send_fetch(&mut shard);
         assert!(consumer.take_and_verify_response(&mut shard, sent).expect("answered at once") > 0);
-        shard.hold_reads = false;
         shard.finish_reads();
         fetches += 1;
     }
@@ -129,7 +126,6 @@ fn a_fetch_waits_for_the_index_that_is_being_read_ahead() {
             let second = CatchUpConsumer { topic, next_offsets: consumer.next_offsets.clone() }
                 .send_fetch(&mut shard);
             assert_eq!(shard.held_reads.len(), in_flight, "one read serves both");
-            shard.hold_reads = false;
             shard.finish_reads();
             assert!(shard.take_response(second).is_some());
             assert!(consumer.take_and_verify_response(&mut shard, sent).expect("answered") > 0);

@@ -4,9 +4,9 @@
 //! The disk of these tests works at once and keeps everything. Disks that lose power are part of
 //! the simulated world. These tests show that no step relies on a later one.
 
-use crate::harness::{CrashPoint, body_numbers, encode, tiny_segments};
+use crate::harness::{CrashPoint, body_numbers, encode, tiny_segments, try_open};
 use crate::harness::{MemoryFiles, TestShard};
-use ringmq_core::{Action, Input, Now, Outbox, Shard, ShardConfig};
+use ringmq_core::{Action, Input, Now, ShardConfig};
 use ringmq_schema::build::MessageSpec;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -133,8 +133,7 @@ fn produce(shard: &mut TestShard, topics: [u32; 3], journal: &mut AckJournal, me
         // Units of one or two blocks: so in some segments the last unit is one block too short to
         // fill them.
         let bytes = if number.is_multiple_of(4) { 5000 } else { 1500 };
-        let sent = shard.produce_numbered(topic, queue, number, 1, bytes, flush);
-        shard.handle(Input::TurnEnd);
+        let sent = shard.produce_in_turn(topic, queue, number, 1, bytes, flush);
         let Some(response) =
             shard.take_response(sent).filter(|response| response.status == Status::Ok)
         else {
@@ -358,15 +357,9 @@ fn recovery_may_stop_before_anything_it_writes() {
         }
         for calls in 0.. {
             let files = files.deep_copy();
-            let mut limited =
-                crate::harness::FailingFiles { files: files.clone(), changes_until_failure: calls };
-            let opened = Shard::open(
-                config(),
-                Box::new(ringmq_sim::memory::SimMemory),
-                &mut limited,
-                Now { mono_us: 1, wall_ms: 1_700_000_000_000 },
-                &mut Outbox::default(),
-            );
+            let mut limited = crate::harness::FailingFiles::after_changes(files.clone(), calls);
+            let opened =
+                try_open(config(), &mut limited, Now { mono_us: 1, wall_ms: 1_700_000_000_000 });
             let is_open = opened.is_ok();
             drop(opened);
             check_recovery(

@@ -1,12 +1,13 @@
 //! Brokers end up with the same topics and groups, and none causes another to lose anything.
 
-use crate::harness::{TestShard, config, topic_args};
+use crate::harness::{TestResponse, TestShard, config, topic_args};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{
     ChangeAccess, ChangeAccessArgs, ListUsers, ListUsersAnswer, ListUsersArgs, User,
 };
 use ringmq_schema::admin::*;
 use ringmq_schema::error::Status;
+use ringmq_schema::flatbuffers::FlatBufferBuilder;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
@@ -56,13 +57,29 @@ fn queues_that_a_topic_no_longer_has_are_read_until_they_are_empty() {
     assert!(expired, "nothing is left to be read");
 }
 
+pub(crate) fn query_definitions(shard: &mut TestShard, after: u64) -> TestResponse {
+    let args = QueryDefinitionsArgs { after };
+    shard.call(Opcode::QueryDefinitions, &[], |fbb| QueryDefinitions::create(fbb, &args))
+}
+
+/// Gives a shard one definition, as if it came from another broker.
+pub(crate) fn take_definition(
+    shard: &mut TestShard,
+    build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> DefinitionArgs<'static>,
+) -> TestResponse {
+    shard.call(Opcode::TakeDefinitions, &[], |fbb| {
+        let args = build(fbb);
+        let definition = Definition::create(fbb, &args);
+        let definitions = Some(fbb.create_vector(&[definition]));
+        Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
+    })
+}
+
 /// `to` queries all definitions of `from`, and merges them until nothing changes.
 pub(crate) fn sync_definitions(from: &mut TestShard, to: &mut TestShard) {
     let mut after = 0;
     loop {
-        let page = from.call(Opcode::QueryDefinitions, &[], |fbb| {
-            QueryDefinitions::create(fbb, &QueryDefinitionsArgs { after })
-        });
+        let page = query_definitions(from, after);
         assert_eq!(page.status, Status::Ok);
         for _ in 0..10 {
             let response = to.call_with_raw_table(Opcode::TakeDefinitions, &page.table);
@@ -244,11 +261,7 @@ fn a_topic_that_is_created_twice_keeps_its_synchronous_flush() {
         sync_definitions(&mut b, &mut a);
         sync_definitions(&mut a, &mut b);
         for shard in [&mut a, &mut b] {
-            let response = shard.call(Opcode::ListTopics, &[], |fbb| {
-                ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
-            });
-            let table = response.read::<ListTopicsAnswer>();
-            assert_eq!(Flush(table.topics().unwrap().get(0).flush()), kept);
+            assert_eq!(Flush(shard.describe_topic("t").topic().flush()), kept);
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Topics, groups and users merge per field.
 
-use crate::acls::change_user;
-use crate::definitions::{open_home_shard, sync_definitions};
+use crate::acls::{administrator, change_user};
+use crate::definitions::{open_home_shard, query_definitions, sync_definitions, take_definition};
 use crate::harness::{START, TestShard, XorShiftRng, config, topic_args};
-use ringmq_access::scram::ScramKeys;
 use ringmq_access::{AclRule, ActionSet, ResourcePattern, User};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
@@ -41,15 +40,10 @@ fn upsert_group(shard: &mut TestShard, opcode: Opcode, args: &GroupSettingsArgs<
     shard.upsert_group(opcode, "g", Some(args)).status
 }
 
-fn definitions_page(shard: &mut TestShard, after: u64) -> Vec<u8> {
-    let args = QueryDefinitionsArgs { after };
-    shard.call(Opcode::QueryDefinitions, &[], |fbb| QueryDefinitions::create(fbb, &args)).table
-}
-
 fn latest_definitions_version(shard: &mut TestShard) -> u64 {
     let mut after = 0;
     loop {
-        let table = definitions_page(shard, after);
+        let table = query_definitions(shard, after).table;
         let page = read_table::<Definitions<'_>>(&table).unwrap();
         after = page.version();
         if !page.more() {
@@ -60,7 +54,7 @@ fn latest_definitions_version(shard: &mut TestShard) -> u64 {
 
 /// Retention, send rate and write queues of the topic; attempts and consume rate of the group.
 fn field_values(shard: &mut TestShard) -> [u64; 5] {
-    let table = definitions_page(shard, 0);
+    let table = query_definitions(shard, 0).table;
     let all = read_table::<Definitions<'_>>(&table).unwrap().definitions().unwrap();
     let topic = all.iter().find_map(|it| it.topic()).unwrap();
     let group = all.iter().find_map(|it| it.group()?.settings());
@@ -175,21 +169,11 @@ fn merge_from_peer(
     entries: &FieldEntries,
 ) {
     let [life, changed] = stamps;
-    let response = shard.call(Opcode::TakeDefinitions, &[], |fbb| {
+    let response = take_definition(shard, |fbb| {
         let name = Some(fbb.create_string("t"));
         let args = TopicArgs { name, max_send_rate: Some(7), ..full_update(0, retention_ms) };
         let (topic, entries) = (Some(Topic::create(fbb, &args)), entries.write(fbb));
-        let args = DefinitionArgs {
-            topic,
-            entries,
-            life,
-            changed,
-            everywhere: true,
-            ..Default::default()
-        };
-        let definition = Definition::create(fbb, &args);
-        let definitions = Some(fbb.create_vector(&[definition]));
-        Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
+        DefinitionArgs { topic, entries, life, changed, everywhere: true, ..Default::default() }
     });
     assert_eq!(response.read_ok::<TakeDefinitionsAnswer>().changed(), 1);
 }
@@ -247,10 +231,7 @@ fn a_second_creation_shortens_no_retention_if_one_side_has_no_entries() {
 #[test]
 fn an_alter_that_names_no_fields_is_refused_with_a_remedy() {
     let mut shard = open_home_shard(1);
-    let ann = User {
-        is_administrator: true,
-        ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
-    };
+    let ann = administrator("ann");
     let change_unnamed = |shard: &mut TestShard, creates: bool| {
         shard.call(Opcode::ChangeAccess, &[], |fbb| {
             let user = Some(ann.write(fbb, true));
@@ -318,10 +299,7 @@ fn a_request_that_names_an_unknown_field_is_rejected() {
 #[test]
 fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
     let mut brokers = [1, 2].map(open_home_shard);
-    let mut user = User {
-        is_administrator: true,
-        ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
-    };
+    let mut user = administrator("ann");
     let rule = |number| AclRule {
         denies: true,
         resource_pattern: ResourcePattern::Topic(format!("{number:0120}"), false),
@@ -334,7 +312,7 @@ fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
         sync_until_converged(&mut brokers);
         brokers[1].handle(Input::Stop);
         brokers = brokers.map(TestShard::reopen);
-        let table = definitions_page(&mut brokers[1], 0);
+        let table = query_definitions(&mut brokers[1], 0).table;
         let found = read_table::<Definitions<'_>>(&table).unwrap().definitions().unwrap().get(0);
         assert!(found.entries().unwrap_or_default().len() <= ENTRIES_BYTES_MAX);
         assert_eq!(User::from_bytes(found.user().unwrap().bytes()).unwrap(), user);
@@ -356,7 +334,7 @@ fn a_change_costs_the_same_among_1_000_and_10_000_topics() {
         assert_eq!(upsert_topic(&mut shard, ALTER, &retention_update(step, step)), Status::Ok);
         let written: Vec<_> = shard.writes.iter().map(|(_, bytes, _)| *bytes).collect();
         assert_eq!(written.len(), 1);
-        let sent = definitions_page(&mut shard, before);
+        let sent = query_definitions(&mut shard, before).table;
         assert_eq!(read_table::<Definitions<'_>>(&sent).unwrap().definitions().unwrap().len(), 1);
         (written, sent.len())
     });

@@ -2,8 +2,8 @@
 //! amount of work.
 
 use crate::harness::{
-    FilterSpec, HeartbeatSpec, MemoryFiles, TestResponse, TestShard, body_numbers, fetch_from,
-    numbered_body, small_segments,
+    FilterSpec, HeartbeatSpec, TestResponse, TestShard, body_numbers, fetch_from, numbered_body,
+    small_segments,
 };
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -112,9 +112,8 @@ const FILTERS: [(&str, MatchPredicate); 6] = [
 #[test]
 fn filters_return_the_same_from_memory_from_disk_and_after_a_restart() {
     const COUNT: u64 = 2000;
-    let files = MemoryFiles::default();
-    let mut shard = TestShard::open(config(), files.clone());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
+    let files = shard.files.clone();
     fill(&mut shard, topic, 0..COUNT, 600);
     assert!(files.1.borrow().len() > 5, "most lies in sealed segments");
     let ends = [COUNT / 2; QUEUES as usize];
@@ -136,9 +135,8 @@ fn filters_return_the_same_from_memory_from_disk_and_after_a_restart() {
 
 #[test]
 fn records_that_their_tag_excludes_are_not_read() {
-    let files = MemoryFiles::default();
-    let mut shard = TestShard::open(config(), files.clone());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
+    let files = shard.files.clone();
     fill(&mut shard, topic, 0..1000, 600);
     let mut shard = TestShard::open(config(), files);
     let (found, _) = read_all(&mut shard, topic, "TAGS = 'none' AND n > 5", [500, 500]);
@@ -175,9 +173,8 @@ fn a_long_poll_waits_for_a_message_that_matches() {
 #[test]
 fn a_filter_does_bounded_work_and_continues_where_it_stopped() {
     let config = ShardConfig { tail_cache_bytes: 64 << 20, segment_bytes: 64 << 20, ..config() };
-    let files = MemoryFiles::default();
-    let mut shard = TestShard::open(config.clone(), files.clone());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config.clone(), "t", QUEUES);
+    let files = shard.files.clone();
     fill(&mut shard, topic, 0..8000, 8);
     let terms = vec!["region CONTAINS 'x'"; 150].join(" OR ");
     let ends = [4000, 4000];
@@ -216,9 +213,8 @@ fn a_filter_does_bounded_work_and_continues_where_it_stopped() {
 /// The broker does not apply filters to what it cannot verify: the consumer sets it aside.
 #[test]
 fn a_corrupt_payload_goes_to_the_consumer() {
-    let files = MemoryFiles::default();
-    let mut shard = TestShard::open(config(), files.clone());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
+    let files = shard.files.clone();
     fill(&mut shard, topic, 0..400, 600);
     shard.handle(Input::Stop);
     let mut corrupted = 0;

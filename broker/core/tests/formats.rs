@@ -34,8 +34,7 @@ fn a_slave_records_each_format_before_it_gets_a_record_of_it() {
     // The previous release raises its directory only when it is told to.
     let config = ShardConfig { format: DataFormat(7), ..slave_config_for(1) };
     let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 300);
+    slave.follow(&mut master, 300);
     assert_eq!(slave.formats_with_log_end, [(DataFormat::PREVIOUS, 0)]);
     assert_eq!(master.recorded_formats, []);
 

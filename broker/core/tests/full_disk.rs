@@ -6,7 +6,6 @@ use crate::pop::PopSpec;
 use crate::timers::send_delayed;
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::connection::Refusal;
-use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Ack, AckArgs, PopAnswer, Receipt};
@@ -86,8 +85,7 @@ fn expiry_frees_space_on_a_disk_of_any_size() {
             // corruption.
             shard = shard.reopen();
             let response = shard.fetch_at_once(topic, 0, 0);
-            let table = response.read::<FetchAnswer>();
-            let status = table.queues().unwrap().get(0).status();
+            let status = response.first_queue().unwrap().status();
             assert_eq!(Status::from_code(status), Status::OffsetOutOfRange, "{capacity} {round}");
             if round % 2 == 1 {
                 fill_disk(&mut shard, topic);

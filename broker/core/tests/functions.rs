@@ -1,10 +1,11 @@
 //! Filter functions: their limits, and their share of the shard's time. The simulation checks what
 //! they deliver.
 
+use crate::definitions::take_definition;
 use crate::harness::{FilterSpec, TestResponse, TestShard, body_numbers, config};
-use crate::pop::{PopSpec, parse_popped};
+use crate::pop::{PopSpec, numbers, parse_popped};
 use ringmq_core::{FilterFunctionConfig, Input};
-use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
+use ringmq_schema::admin::DefinitionArgs;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
@@ -122,9 +123,7 @@ fn a_deploy_applies_to_requests_that_wait_and_to_messages_that_were_kept() {
     let pop = PopSpec { sql: Some("f('a')"), keeps_unmatched: true, ..PopSpec::new(group, topic) };
     for expected in [1, 0] {
         let sent = pop.send(&mut shard);
-        let numbers: Vec<u64> =
-            parse_popped(&await_response(&mut shard, sent)).iter().map(|it| it.0).collect();
-        assert_eq!(numbers, [expected]);
+        assert_eq!(numbers(&parse_popped(&await_response(&mut shard, sent))), [expected]);
         deploy(&mut shard, "f", &filter_wasm(false, 0));
     }
 }
@@ -156,15 +155,10 @@ fn each_limit_of_a_deploy_is_named() {
 fn the_largest_module_of_another_broker_fits_the_shortest_segment() {
     let (mut shard, _) = open(|_| {});
     for (name, bytes) in [("largest", FUNCTION_BYTES_MAX), ("larger", (1 << 20) - 200)] {
-        shard.call(Opcode::TakeDefinitions, &[], |fbb| {
+        take_definition(&mut shard, |fbb| {
             let function_name = Some(fbb.create_string(name));
             let function_wasm = Some(fbb.create_vector(&vec![0u8; bytes]));
-            let one = Definition::create(
-                fbb,
-                &DefinitionArgs { function_name, function_wasm, ..Default::default() },
-            );
-            let definitions = Some(fbb.create_vector(&[one]));
-            Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
+            DefinitionArgs { function_name, function_wasm, ..Default::default() }
         });
     }
     shard.handle(Input::Stop);

@@ -1,6 +1,6 @@
 //! The start of a group in a topic reaches brokers that the group has never read.
 
-use crate::definitions::sync_definitions;
+use crate::definitions::{query_definitions, sync_definitions};
 use crate::harness::{TestShard, config};
 use crate::pop::{PopSpec, committed_offset, produce};
 use ringmq_core::ShardConfig;
@@ -44,9 +44,7 @@ fn begin_group(shard: &mut TestShard, name: &str, since_ms: u64) -> u32 {
 
 /// The times of all starts that a broker offers to others.
 fn group_start_times(shard: &mut TestShard) -> Vec<Option<i64>> {
-    let page = shard.call(Opcode::QueryDefinitions, &[], |fbb| {
-        QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
-    });
+    let page = query_definitions(shard, 0);
     let all = page.read::<Definitions>().definitions().unwrap();
     all.iter().filter_map(|it| Some(it.group_start()?.at_ms())).collect()
 }
@@ -98,8 +96,7 @@ fn groups_get_their_starts_also_if_more_begin_than_can_wait_for_the_disk() {
     let groups = Vec::from_iter((0..150).map(|n| shard.create_group(&format!("g{n}"))));
     shard.hold_writes = true;
     groups.into_iter().for_each(|group| _ = PopSpec::new(group, topic).send(&mut shard));
-    shard.hold_writes = false;
-    shard.finish_writes();
+    shard.resume_writes();
     create_group_with_start(&mut shard, "idle");
     shard.advance_in_steps(6, 1000);
     assert_eq!(group_start_times(&mut shard).into_iter().flatten().count(), 151);

@@ -31,13 +31,10 @@ fn with_ordered_backlog(config: ShardConfig, queues: &[u32]) -> (TestShard, u32)
     let (mut shard, topic) =
         TestShard::with_topic(config, "orders", queues.iter().max().unwrap() + 1);
     let other = shard.create_topic("other", 1);
-    let mut send = |topic: u32, queue: u32, first: u64| {
-        shard.store_numbered(topic, queue, first, RECORDS, 1000);
-    };
     for queue in queues {
-        send(topic, *queue, 0);
+        shard.store_numbered(topic, *queue, 0, RECORDS, 1000);
     }
-    (0..15).for_each(|n| send(other, 0, n * RECORDS));
+    (0..15).for_each(|n| shard.store_numbered(other, 0, n * RECORDS, RECORDS, 1000));
     (shard, topic)
 }
 

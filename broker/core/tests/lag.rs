@@ -2,12 +2,13 @@
 
 use crate::harness::{FilterSpec, HeartbeatSpec, TestShard, small_segments};
 use crate::pop::PopSpec;
+use crate::timers::reopen;
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsetsAnswer, CountMessages, CountMessagesAnswer, CountMessagesArgs,
     FetchArgs, FetchQueue, GroupHeartbeatAnswer, MemberId, QueryLag, QueryLagAnswer, QueryLagArgs,
-    QueueLag, QueueRef, ResetOffsets, ResetOffsetsArgs,
+    QueueLag, QueueRef,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -129,7 +130,7 @@ fn count_messages(
     }
 }
 
-fn query_lag(shard: &mut TestShard, group: u32, topic: u32) -> QueueLag {
+pub(crate) fn query_lag(shard: &mut TestShard, group: u32, topic: u32) -> QueueLag {
     let response = shard.call(Opcode::QueryLag, &[], |fbb| {
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
         QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
@@ -138,17 +139,6 @@ fn query_lag(shard: &mut TestShard, group: u32, topic: u32) -> QueueLag {
     let found = *table.queues().unwrap().get(0);
     assert_eq!(found.status(), 0);
     found
-}
-
-fn reopen(mut shard: TestShard, clean: bool) -> TestShard {
-    let files = shard.files.clone();
-    let now = shard.now;
-    if clean {
-        shard.handle(Input::Stop);
-        advance_until(&mut shard, |shard| shard.stopped.then_some(()));
-    }
-    drop(shard);
-    TestShard::open_at(config(), files, now)
 }
 
 /// The count is exact in memory, on disk and in parts, whatever the filter.
@@ -181,7 +171,7 @@ fn counts_are_exact_in_memory_and_on_disk() {
             count_messages(&mut shard, topic, 3..3, CountFilter::Sql("n = 3")),
             (0, 0, 0, 1)
         );
-        shard = reopen(shard, round == 0);
+        shard = reopen(shard, config(), round == 0);
     }
 }
 
@@ -215,7 +205,6 @@ fn a_slow_disk_delays_a_count_and_does_not_stop_it() {
     });
     let response = advance_until(&mut shard, |shard| {
         shard.advance(500);
-        shard.hold_reads = false;
         shard.finish_reads();
         shard.hold_reads = true;
         shard.take_response(sent)
@@ -276,15 +265,12 @@ fn messages_that_the_owner_fetched_are_in_flight() {
         lags.first().map(|lag| (lag.messages, lag.in_flight))
     };
     assert_eq!(metric(&mut shard), Some((90, 20)));
-    let mut shard = reopen(shard, false);
+    let mut shard = reopen(shard, config(), false);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), -1);
     fetch(&mut shard, group, topic, 30, generation, 5);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), 35);
     // A reset fences the owner, so messages that it fetched no longer count.
-    shard.call_ok(Opcode::ResetOffsets, |fbb| {
-        let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 5, 0, 0, 0)]));
-        ResetOffsets::create(fbb, &ResetOffsetsArgs { group, entries })
-    });
+    shard.reset_offset(group, topic, 5);
     let response = query_lag(&mut shard, group, topic);
     assert_eq!((response.committed(), response.fetched()), (5, -1));
 }
@@ -320,7 +306,7 @@ fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
         Some(join_group(shard)).filter(|(_, generation)| *generation > 0)
     });
     commit(&mut shard, group, topic, 1, generation);
-    shard = reopen(shard, true);
+    shard = reopen(shard, config(), true);
     shard.advance_in_steps(10, 500);
     assert_eq!(shard.core.group_lags()[0].oldest_store_ms, sent_ms);
     let reads = shard.core.metrics().index_reads;
@@ -357,7 +343,7 @@ fn popped_messages_are_in_flight_until_they_are_visible_again() {
     shard.advance(40_000);
     let response = query_lag(&mut shard, group, topic);
     assert_eq!((response.in_flight(), response.back()), (0, 3));
-    let mut shard = reopen(shard, false);
+    let mut shard = reopen(shard, config(), false);
     let response = query_lag(&mut shard, group, topic);
     assert_eq!((response.popped(), response.in_flight(), response.back()), (12, 0, 3));
     // The group's filter is no longer known, so everything counts.
@@ -384,25 +370,25 @@ fn delayed_messages_are_counted_per_queue() {
     shard.call_ok(Opcode::Recall, |fbb| Recall::create(fbb, &args));
     for clean in [false, true, false] {
         assert_eq!(waiting(&mut shard), (11, 3));
-        shard = reopen(shard, clean);
+        shard = reopen(shard, config(), clean);
     }
     // Snapshots are written, and segments are deleted.
     fill(&mut shard, topic, 8000);
     assert!(shard.core.metrics().snapshots > 2);
     assert_eq!(waiting(&mut shard), (11, 3));
-    shard = reopen(shard, false);
+    shard = reopen(shard, config(), false);
     assert_eq!(waiting(&mut shard), (11, 3));
     shard.advance(60_000);
     advance_until(&mut shard, |shard| {
         (query_lag(shard, group, topic).delayed() == 6).then_some(())
     });
-    shard = reopen(shard, false);
+    shard = reopen(shard, config(), false);
     assert_eq!(waiting(&mut shard), (6, 3));
     shard.delete_topic("other");
     shard.advance(3_600_000);
     advance_until(&mut shard, |shard| {
         (query_lag(shard, group, topic).delayed() == 0).then_some(())
     });
-    shard = reopen(shard, true);
+    shard = reopen(shard, config(), true);
     assert_eq!(query_lag(&mut shard, group, topic).delayed(), 0);
 }

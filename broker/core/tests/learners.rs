@@ -2,13 +2,14 @@
 
 use crate::harness::{MemoryFiles, TestShard, config, tiny_segments};
 use crate::repairs::{flip_bit, record_positions};
-use crate::replicas::{SLAVE_LINK, TestSlave, assert_replicated, fill, master_with, open_master};
+use crate::replicas::{
+    SLAVE_LINK, TestSlave, assert_replicated, fill, filled_master, master_with, open_master,
+};
 use ringmq_core::config::{InSyncMember, InSyncSet};
 use ringmq_core::offline::{PromotionError, ShardPromotion};
 use ringmq_core::replicate::learners::LEARNERS_MAX;
 use ringmq_core::{HostStats, Input, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::{ListTopics, ListTopicsArgs};
-use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
@@ -24,8 +25,7 @@ fn open_learner(id: u64, files: MemoryFiles, master: &TestShard) -> TestSlave {
 
 fn caught_up_learner(master: &mut TestShard) -> TestSlave {
     let mut learner = open_learner(1, MemoryFiles::default(), master);
-    learner.connect(master);
-    learner.pass_time(master, 1_500);
+    learner.follow(master, 1_500);
     learner
 }
 
@@ -76,8 +76,7 @@ fn a_master_without_its_lease_gives_a_learner_no_time() {
 
 #[test]
 fn a_learner_is_no_slave_for_its_master_and_serves_no_client() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
+    let (mut master, topic) = filled_master(0);
     let mut learner = caught_up_learner(&mut master);
     learner.is_partitioned = true;
     fill(&mut master, topic, 0, 3);
@@ -88,28 +87,23 @@ fn a_learner_is_no_slave_for_its_master_and_serves_no_client() {
     let view = master.core.replica_view();
     assert!(view.slaves.is_empty() && view.handover.is_some_and(|it| !it.has_had_slaves));
 
-    let mut request = Vec::new();
-    FrameBuilder::new().request(&mut request, Opcode::ListTopics, 0, 1, &[], |fbb| {
+    learner.request(&mut master, Opcode::ListTopics, |fbb| {
         ListTopics::create(fbb, &ListTopicsArgs::default())
     });
-    let frame = frame::parse(&request, u32::MAX).unwrap().unwrap();
-    learner.handle(&mut master, Input::Request { connection: 1, frame });
     let response = learner.responses.pop().unwrap();
     assert!(response.status == Status::NotMaster && response.error_message().contains("learner"));
 }
 
 #[test]
 fn a_master_waits_for_a_repair_only_once_it_has_had_a_slave() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
+    let (mut master, topic) = filled_master(0);
     let mut learner = caught_up_learner(&mut master);
     fill(&mut master, topic, 0, 3);
     let replication = || ReplicationConfig { epoch_id: 5002, ..Default::default() };
     let mut master = master_with(replication(), master.files, master.now);
     assert!(!master.core.metrics().is_replicated);
     learner.handle(&mut master, Input::MasterDisconnected);
-    learner.connect(&mut master);
-    learner.pass_time(&mut master, 1_000);
+    learner.follow(&mut master, 1_000);
     assert!(!learner.wants_reopening && learner.errors.is_empty(), "the epochs are kept");
     assert_replicated(&master, &learner);
 
@@ -132,8 +126,7 @@ fn a_master_has_a_limited_number_of_learners() {
 
 #[test]
 fn a_learner_keeps_acknowledged_messages_that_its_master_does_not_have() {
-    let mut old = open_master();
-    let topic = old.create_topic("t", 1);
+    let (mut old, topic) = filled_master(0);
     let mut learner = caught_up_learner(&mut old);
     let (snapshot, backup) = (old.files.deep_copy(), old.files.deep_copy());
     backup.2.borrow_mut().clear();
@@ -163,8 +156,7 @@ fn segments_are_kept_for_a_learner_only_with_space_and_then_it_cannot_be_promote
             ..Default::default()
         });
         for number in 0..200 {
-            master.produce_numbered(topic, 0, number, 1, 6_000, Flush::Sync);
-            master.handle(Input::TurnEnd);
+            master.produce_in_turn(topic, 0, number, 1, 6_000, Flush::Sync);
             master.advance(100);
         }
         assert_eq!(master.files.0.borrow().contains_key(&0), is_kept);
@@ -175,16 +167,13 @@ fn segments_are_kept_for_a_learner_only_with_space_and_then_it_cannot_be_promote
     learner.connect(&mut master);
     assert!(matches!(plan(&learner), Err(PromotionError::IncompleteSync)));
     let mut learner = open_learner(1, learner.files, &master);
-    learner.connect(&mut master);
-    learner.pass_time(&mut master, 1_500);
+    learner.follow(&mut master, 1_500);
     plan(&learner).unwrap();
 }
 
 #[test]
 fn a_learner_whose_disk_has_lost_the_end_of_its_log_is_not_promoted() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 3);
+    let (mut master, _) = filled_master(3);
     let learner = caught_up_learner(&mut master);
     let last = *record_positions(&learner.files, RecordKind::Message).last().unwrap();
     let end = plan(&learner).unwrap().end.0;

@@ -3,7 +3,7 @@
 //! such waiters ([`ringmq_core::Shard::describe_lost_wake_ups`]).
 
 use crate::harness::{TestResponse, TestShard, body_numbers, build_batch, fetch_from};
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::consume::FetchArgs;
 use ringmq_schema::produce::Flush;
 
@@ -111,8 +111,7 @@ fn a_fetch_whose_wake_up_was_lost_is_found_and_counted() {
     shard.advance(1);
     shard.checks_liveness = false;
     shard.core.inject_lost_wake_ups(topic, 0);
-    shard.produce_numbered(topic, 0, 0, 1, 8, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    shard.produce_in_turn(topic, 0, 0, 1, 8, Flush::Sync);
     assert!(shard.take_response(fetch).is_none());
     assert_eq!(shard.core.describe_lost_wake_ups().len(), 1);
     shard.advance(1000);

@@ -81,8 +81,7 @@ fn a_lock_is_granted_when_it_is_durable_and_outlives_a_restart() {
         [0; 0],
         "its client does not wait longer"
     );
-    shard.hold_writes = false;
-    shard.finish_writes();
+    shard.resume_writes();
     assert_eq!(lock(&mut shard, 2, topic, &[0]), [0]);
 
     let mut shard = shard.reopen();

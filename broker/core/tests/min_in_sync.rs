@@ -3,7 +3,8 @@
 use crate::harness::{MemoryFiles, START, TestShard, config};
 use crate::repairs::FakeReplicas;
 use crate::replicas::{
-    SLAVE_LINK, TestSlave, client_response, master_with, open_master, send_status, slave_config_for,
+    SLAVE_LINK, TestSlave, client_response, client_response_after_turn, master_with, open_master,
+    send_status, slave_config_for,
 };
 use ringmq_core::{CorruptionEvent, Input, Now, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::ForgetPeerAnswer;
@@ -18,9 +19,7 @@ fn default_master() -> TestShard {
 }
 
 fn send(master: &mut TestShard, topic: u32) -> u64 {
-    let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
-    master.handle(Input::TurnEnd);
-    sent
+    master.produce_in_turn(topic, 0, 0, 1, 100, Flush::Sync)
 }
 
 fn assert_accepts_alone(master: &mut TestShard, topic: u32) {
@@ -44,8 +43,7 @@ fn forget(master: &mut TestShard, replica: i64) -> Result<bool, Status> {
         let set = Some(fbb.create_string("broker-a"));
         ForgetReplica::create(fbb, &ForgetReplicaArgs { set, replica })
     });
-    master.handle(Input::TurnEnd);
-    let response = client_response(master, sent).unwrap();
+    let response = client_response_after_turn(master, sent);
     match response.status {
         Status::Ok => Ok(response.read_ok::<ForgetPeerAnswer>().was_known()),
         status => Err(status),
@@ -54,8 +52,7 @@ fn forget(master: &mut TestShard, replica: i64) -> Result<bool, Status> {
 
 /// Starts a replica as the master, and skips the time in which it waits for its slaves.
 fn restart(replica: u32, files: MemoryFiles, now: Now) -> TestShard {
-    let config = ShardConfig { replication: slave_config_for(replica).replication, ..config() };
-    let mut master = TestShard::open_in_multi_shard_broker(config, files, now);
+    let mut master = TestShard::open_in_multi_shard_broker(slave_config_for(replica), files, now);
     master.advance(2001);
     master
 }
@@ -63,8 +60,7 @@ fn restart(replica: u32, files: MemoryFiles, now: Now) -> TestShard {
 fn add_slave(master: &mut TestShard, replica: u32) -> TestSlave {
     let config = slave_config_for(replica);
     let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
-    slave.connect(master);
-    slave.pass_time(master, 300);
+    slave.follow(master, 300);
     assert_eq!(master.core.metrics().in_sync, 2);
     slave
 }
@@ -187,8 +183,7 @@ fn a_restarted_slave_that_has_all_of_a_stopping_master_can_be_promoted() {
     let files = add_slave(&mut master, 1).files;
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     let mut slave = TestSlave::open_with(slave_config_for(1), files, master.now);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 500);
+    slave.follow(&mut master, 500);
     assert!(slave.follower.metrics().is_in_doubt);
     master.handle(Input::Stop);
     slave.pass_time(&mut master, 100);

@@ -2,10 +2,8 @@
 //! arbitrary bytes cause no panic.
 
 use crate::harness::{
-    MemoryFiles, TestShard, XorShiftRng, build_batch, config, verify_segments_offline,
-    walk_segments,
+    MemoryFiles, TestShard, XorShiftRng, config, verify_segments_offline, walk_segments,
 };
-use ringmq_core::Input;
 use ringmq_core::offline::{CorruptionClass, LogIdentity, WalkEvent};
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{MAGIC, RecordKind, VERSION};
@@ -38,14 +36,11 @@ fn units(disk: &SegmentMap) -> Vec<UnitSummary> {
 
 /// A log of two queues and several segments.
 fn sample_log() -> SegmentMap {
-    let files = MemoryFiles::default();
-    let mut shard = TestShard::open(config(), files.clone());
-    let topic = shard.create_topic("t", 2);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 2);
+    let files = shard.files.clone();
     for round in 0..60 {
         for queue in 0..2 {
-            let bytes = build_batch(topic, queue, round * 10, 10, 3_000);
-            shard.produce(topic, queue, &bytes, 10, Flush::Sync);
-            shard.handle(Input::TurnEnd);
+            shard.produce_in_turn(topic, queue, round * 10, 10, 3_000, Flush::Sync);
         }
     }
     let disk = files.0.borrow().clone();

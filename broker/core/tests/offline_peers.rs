@@ -1,28 +1,28 @@
 //! A shard that is not caught up deletes nothing, however long it waits and however full its disk is.
 
-use crate::harness::{TestShard, build_batch};
+use crate::harness::{TestShard, build_batch, small_segments};
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::error::Status;
 
-const SEGMENT_BYTES: u64 = 128 << 10;
 const GRACE_SECONDS: u64 = 1_000;
 
 /// A shard with this catch-up state, and its topic with a retention of 5 s.
 fn open(catch_up: MetadataSyncStatus) -> (TestShard, u32) {
     let config = ShardConfig {
-        segment_bytes: SEGMENT_BYTES,
-        unit_bytes: 32 << 10,
-        small_unit_bytes: 16 << 10,
-        snapshot_bytes: SEGMENT_BYTES,
+        snapshot_bytes: small_segments().segment_bytes,
         snapshot_interval_ms: 0,
         deletion_grace_ms: GRACE_SECONDS * 1000,
-        ..ShardConfig::new(0, 1, 77)
+        ..small_segments()
     };
     let mut shard = TestShard::empty(config);
     shard.handle(Input::CatchUp(catch_up));
     let topic = shard.create_expiring_topic("short", 1, 5_000);
     (shard, topic)
+}
+
+fn caught_up_for(us: u64) -> MetadataSyncStatus {
+    MetadataSyncStatus { caught_up_for_us: us, ..MetadataSyncStatus::default() }
 }
 
 fn send(shard: &mut TestShard, topic: u32) -> Status {
@@ -36,19 +36,15 @@ fn filled_shard(catch_up: MetadataSyncStatus) -> TestShard {
 }
 
 fn expires_within(shard: &mut TestShard, seconds: u64) -> bool {
-    (0..seconds).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(seconds, 1000);
     shard.core.metrics().expired_messages > 0
 }
 
 #[test]
 fn retention_needs_a_lease_and_the_definitions_that_came_with_it() {
-    let mut shard = filled_shard(MetadataSyncStatus {
-        caught_up_for_us: 2_000_000,
-        ..MetadataSyncStatus::default()
-    });
+    let mut shard = filled_shard(caught_up_for(2_000_000));
     assert!(!expires_within(&mut shard, 20));
-    let caught_up =
-        MetadataSyncStatus { caught_up_for_us: 60_000_000, ..MetadataSyncStatus::default() };
+    let caught_up = caught_up_for(60_000_000);
     shard.handle(Input::CatchUp(MetadataSyncStatus { registry_version: u64::MAX, ..caught_up }));
     assert!(!expires_within(&mut shard, 20));
     shard.handle(Input::CatchUp(caught_up));
@@ -62,8 +58,7 @@ fn retention_waits_beyond_the_grace_period_and_on_a_full_disk() {
     let full = HostStats { disk_free: 1, disk_reserve: 100, ..HostStats::default() };
     shard.core.set_host_stats(full);
     assert!(!expires_within(&mut shard, 20));
-    let caught_up =
-        MetadataSyncStatus { caught_up_for_us: 60_000_000, ..MetadataSyncStatus::default() };
+    let caught_up = caught_up_for(60_000_000);
     shard.handle(Input::CatchUp(caught_up));
     assert!(expires_within(&mut shard, 2));
 }

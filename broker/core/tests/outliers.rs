@@ -1,7 +1,7 @@
 //! A replica whose disk or clock differs from those of the others.
 
 use crate::harness::{MemoryFiles, START, TestShard};
-use crate::replicas::{SLAVE_LINK, TestSlave, master_with, open_master, slave_config_for};
+use crate::replicas::{SLAVE_LINK, TestSlave, filled_master, master_with, slave_config_for};
 use crate::timers::send_delayed;
 use ringmq_core::config::{InSyncMember, InSyncSet};
 use ringmq_core::{Input, ReplicationConfig};
@@ -61,8 +61,7 @@ impl ReplicaSet {
         for _ in 0..ms / SLOW_WRITE_MS {
             master.responses.retain(|response| response.connection > SLAVE_LINK);
             master.hold_writes = slow.contains(&0);
-            master.produce_numbered(*topic, 0, 0, 1, 100, Flush::Sync);
-            master.handle(Input::TurnEnd);
+            master.produce_in_turn(*topic, 0, 0, 1, 100, Flush::Sync);
             for (slave, replica) in slaves.iter_mut().zip(1..) {
                 slave.held_writes = slow.contains(&replica).then(Vec::new);
                 slave.receive_from(master);
@@ -70,8 +69,7 @@ impl ReplicaSet {
             let to_client = master.responses.iter().filter(|it| it.connection < SLAVE_LINK);
             prompt += to_client.filter(|it| it.status == Status::Ok).count();
             master.advance(SLOW_WRITE_MS);
-            master.hold_writes = false;
-            master.finish_writes();
+            master.resume_writes();
             for slave in slaves.iter_mut() {
                 slave.finish_writes(master);
                 slave.receive_from(master);
@@ -191,20 +189,17 @@ fn no_replica_is_slow_if_most_are() {
 fn a_clock_jump_of_the_master_alone_leaves_no_trace() {
     const DAY_MS: i64 = 86_400_000;
     for jump_ms in [DAY_MS, -DAY_MS] {
-        let mut master = open_master();
-        let topic = master.create_topic("t", 1);
+        let (mut master, topic) = filled_master(0);
         let due_ms = master.now.wall_ms + DAY_MS / 2;
         send_delayed(&mut master, topic, &[(1, due_ms)], 100);
-        let mut slave = TestSlave::connected_to(&mut master);
-        slave.pass_time(&mut master, 300);
+        let mut slave = TestSlave::following(&mut master, 300);
 
         master.now.wall_ms += jump_ms;
         slave.clock_ahead_ms = -jump_ms;
         slave.pass_time(&mut master, 15_000);
         let right_ms = master.now.wall_ms - jump_ms;
         assert_eq!(master.core.wall_ms(master.now), right_ms);
-        master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
-        master.handle(Input::TurnEnd);
+        master.produce_in_turn(topic, 0, 0, 1, 100, Flush::Sync);
         master.now.wall_ms -= jump_ms;
         slave.clock_ahead_ms = 0;
         slave.pass_time(&mut master, 15_000);

@@ -1,13 +1,11 @@
 //! A slave that is promoted in place has the tables of a replay, without the replay.
 
-use crate::harness::{MemoryFiles, START, TestShard, tiny_segments};
+use crate::harness::{MemoryFiles, TestShard, tiny_segments};
 use crate::pop::PopSpec;
 use crate::replicas::{SLAVE_LINK, TestSlave, async_replication};
 use crate::timers::send_delayed;
 use crate::transactions::{run_for, send_half};
 use ringmq_core::{Input, ReplicationConfig, ShardConfig};
-use std::cell::RefCell;
-use std::rc::Rc;
 
 /// Messages that each round stores in queue 1 of the topic.
 const MESSAGES_PER_ROUND: u64 = 10;
@@ -27,8 +25,7 @@ fn config(replica_number: u32) -> ShardConfig {
 
 /// A master with records of most kinds, its topic, and a slave that has them all.
 fn replicated_history(rounds: u64) -> (TestShard, u32, TestSlave) {
-    let mut master = TestShard::open_at(config(0), MemoryFiles::default(), START);
-    let topic = master.create_topic("t", 2);
+    let (mut master, topic) = TestShard::with_topic(config(0), "t", 2);
     let group = master.create_group("g");
     for round in 0..rounds {
         master.store_numbered(topic, 1, round * MESSAGES_PER_ROUND, MESSAGES_PER_ROUND, 900);
@@ -45,17 +42,9 @@ fn replicated_history(rounds: u64) -> (TestShard, u32, TestSlave) {
     }
     master.responses.clear();
     let mut slave = TestSlave::open_with(config(1), MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 2_000);
+    slave.follow(&mut master, 2_000);
     assert_eq!(slave.errors, [""; 0]);
     (master, topic, slave)
-}
-
-fn copy_of(files: &MemoryFiles) -> MemoryFiles {
-    fn copy<T: Clone>(file: &RefCell<T>) -> Rc<RefCell<T>> {
-        Rc::new(file.clone())
-    }
-    MemoryFiles(copy(&files.0), copy(&files.1), copy(&files.2), copy(&files.3))
 }
 
 /// Stops the slave, lets `change_files` at its disk, and promotes it. Asserts that it has the tables
@@ -69,7 +58,7 @@ fn promote(
     slave.handle(master, Input::Stop);
     let standby = slave.follower.take_standby();
     change_files(&slave.files);
-    let replayed = TestShard::promoted(config(1), None, copy_of(&slave.files), master.now);
+    let replayed = TestShard::promoted(config(1), None, slave.files.deep_copy(), master.now);
     let promoted = TestShard::promoted(config(1), standby, slave.files, master.now);
     assert_eq!(promoted.core.describe_table_difference(&replayed.core), None);
     let is_in_place = promoted.core.metrics().replayed < replayed.core.metrics().replayed;

@@ -3,7 +3,6 @@
 use crate::catch_up::{BATCH, CatchUpConsumer, fill_backlog};
 use crate::harness::{TestShard, body_numbers};
 use ringmq_core::{Input, ShardConfig, ShardMetrics};
-use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry::{PurgeQueue, PurgeQueueArgs};
@@ -133,8 +132,7 @@ fn a_run_whose_queue_is_purged_during_its_reads_is_not_sent() {
     shard.call_ok(Opcode::PurgeQueue, |fbb| PurgeQueue::create(fbb, &args));
     shard.finish_reads();
     let response = shard.take_response(sent).unwrap();
-    let table = response.read::<FetchAnswer>();
-    assert_eq!(table.queues().unwrap().get(0).status(), Status::OffsetOutOfRange.code());
+    assert_eq!(response.first_queue().unwrap().status(), Status::OffsetOutOfRange.code());
     assert!(response.records.is_empty());
 }
 

@@ -2,15 +2,16 @@
 //! hides it.
 
 use crate::harness::{MemoryFiles, START, TestShard, body_numbers, config, fetch_from};
-use crate::pop::PopSpec;
-use crate::replicas::{SLAVE_LINK, TestSlave, client_response, slave_config_for};
+use crate::pop::{PopSpec, numbers};
+use crate::replicas::{
+    SLAVE_LINK, TestSlave, client_response_after_turn, disconnect_slave, slave_config_for,
+};
 use crate::scrub::{ReplicaPair, read_all};
 use crate::timers::send_delayed;
 use ringmq_core::interface::StartupRepairNeed;
 use ringmq_core::{
     CorruptionEvent, DiskError, Input, Now, ReplicationConfig, ShardConfig, StartupRepairReplicas,
 };
-use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{self, HEADER_BYTES, RecordKind, UNIT_HEADER_BYTES, UnitHeader};
@@ -36,8 +37,7 @@ fn replicated_pair() -> ReplicaPair {
         );
     }
     for number in 10..30 {
-        master.produce_numbered(topic, 0, number, 1, 200, Flush::Sync);
-        master.handle(Input::TurnEnd);
+        master.produce_in_turn(topic, 0, number, 1, 200, Flush::Sync);
     }
     ReplicaPair::with_new_slave(master, topic)
 }
@@ -121,18 +121,15 @@ impl StartupRepairReplicas for FakeReplicas {
 
 fn promote(files: MemoryFiles, others: &mut FakeReplicas, now: Now) -> TestShard {
     let mut master = TestShard::in_replica_set(master_config(5002), files, others, now);
-    for _ in 0..40 {
-        master.advance(1_000);
-    }
+    master.advance_in_steps(40, 1_000);
     master
 }
 
 /// Status, next offset and messages of one fetch.
 fn fetch(shard: &mut TestShard, topic: u32, offset: u64) -> (Status, u64, Vec<u64>) {
     let sent = shard.fetch(&[fetch_from(topic, 0, offset)], 0);
-    shard.handle(Input::TurnEnd);
-    let response = client_response(shard, sent).unwrap();
-    let queue = *response.read::<FetchAnswer>().queues().unwrap().get(0);
+    let response = client_response_after_turn(shard, sent);
+    let queue = *response.first_queue().unwrap();
     (Status::from_code(queue.status()), queue.next_offset(), body_numbers(&response.records))
 }
 
@@ -166,8 +163,7 @@ fn a_master_repairs_its_corrupt_last_unit_after_a_crash() {
     for at in [-8, HEADER_BYTES as i64 + 100] {
         let mut pair = replicated_pair();
         let topic = pair.topic;
-        pair.master.produce_numbered(topic, 0, 30, 1, 9_000, Flush::Sync);
-        pair.master.handle(Input::TurnEnd);
+        pair.master.produce_in_turn(topic, 0, 30, 1, 9_000, Flush::Sync);
         let crashed = pair.master.files.deep_copy();
         pair.advance(100);
         flip_bit(
@@ -198,8 +194,7 @@ fn a_slave_whose_log_ends_within_a_corrupt_range_repairs_what_it_has() {
         let end = Some(pair.slave.follower.replica_view().log_end);
         pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
         for number in 30..40 {
-            pair.master.produce_numbered(topic, 0, number, 1, 200, Flush::Sync);
-            pair.master.handle(Input::TurnEnd);
+            pair.master.produce_in_turn(topic, 0, number, 1, 200, Flush::Sync);
             pair.master.advance(500);
         }
         pair.master.responses.clear();
@@ -252,8 +247,7 @@ fn a_replica_whose_log_has_diverged_repairs_nothing() {
     let mut rival = TestShard::open_at(master_config(7007), master.files.deep_copy(), master.now);
     let mut own = TestShard::open_at(master_config(5002), slave.files, master.now);
     for shard in [&mut rival, &mut own] {
-        shard.produce_numbered(topic, 0, 30, 1, 200, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, 30, 1, 200, Flush::Sync);
         shard.advance(2_000);
     }
     flip_bit(&own.files, record_positions(&own.files, RecordKind::Epoch)[1] + 40);
@@ -295,8 +289,7 @@ fn consumers_wait_for_a_corrupt_message_in_the_active_segment() {
         let mut pair = replicated_pair();
         let topic = pair.topic;
         // With the slave disconnected, responses do not wait for replication.
-        pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-        pair.master.responses.clear();
+        disconnect_slave(&mut pair.master);
         let group = pair.master.create_group("g");
         flip_bit(
             &pair.master.files,
@@ -304,16 +297,12 @@ fn consumers_wait_for_a_corrupt_message_in_the_active_segment() {
         );
         assert_eq!(fetch(&mut pair.master, topic, 0), (Status::Ok, 5, (10..15).collect()));
         assert_eq!(fetch(&mut pair.master, topic, 5), (Status::ReadFailed, 5, vec![]));
-        let pop = |shard: &mut TestShard| {
-            let popped = PopSpec::new(group, topic).pop(shard);
-            popped.into_iter().map(|(number, _)| number).collect::<Vec<u64>>()
-        };
+        let pop = |shard: &mut TestShard| numbers(&PopSpec::new(group, topic).pop(shard));
         let mut popped = pop(&mut pair.master);
         assert_eq!(pop(&mut pair.master), [0; 0]);
         pair.slave.connect(&mut pair.master);
         pair.advance(1_200);
-        pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-        pair.master.responses.clear();
+        disconnect_slave(&mut pair.master);
         let findings = pair.take_corruption_events();
         let is_repaired = matches!(
             findings[..],
@@ -424,24 +413,19 @@ fn a_new_slave_waits_for_what_is_corrupt_at_its_master() {
         let mut pair = replicated_pair();
         let position = record_positions(&pair.master.files, RecordKind::Message)[5];
         flip_bit(&pair.master.files, position + at);
-        pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-        pair.master.responses.clear();
+        disconnect_slave(&mut pair.master);
         let mut new =
             TestSlave::open_with(slave_config_for(2), MemoryFiles::default(), pair.master.now);
-        new.connect(&mut pair.master);
-        new.pass_time(&mut pair.master, 1_500);
+        new.follow(&mut pair.master, 1_500);
         assert_eq!(new.errors, [""; 0]);
         assert!(new.follower.metrics().flushed <= position);
         assert!(pair.master.core.metrics().unrepaired_bytes > 0);
 
-        pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-        pair.master.responses.clear();
+        disconnect_slave(&mut pair.master);
         pair.slave.connect(&mut pair.master);
         pair.advance(3_000);
-        pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-        pair.master.responses.clear();
-        new.connect(&mut pair.master);
-        new.pass_time(&mut pair.master, 1_500);
+        disconnect_slave(&mut pair.master);
+        new.follow(&mut pair.master, 1_500);
         crate::replicas::assert_replicated(&pair.master, &new);
     }
 }

@@ -179,11 +179,9 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
                 }
             }
             if random.below(8) == 0 {
-                fixture.shard.hold_reads = false;
                 fixture.shard.finish_reads();
             }
         }
-        fixture.shard.hold_reads = false;
         fixture.shard.finish_reads();
         for consumer in &mut consumers {
             let mut rounds = 0;

@@ -72,6 +72,13 @@ impl TestSlave {
         slave
     }
 
+    /// Like [`TestSlave::connected_to`], and lets `ms` pass.
+    pub(crate) fn following(master: &mut TestShard, ms: u64) -> TestSlave {
+        let mut slave = TestSlave::connected_to(master);
+        slave.pass_time(master, ms);
+        slave
+    }
+
     pub(crate) fn open_with(config: ShardConfig, files: MemoryFiles, now: Now) -> TestSlave {
         let follower = SlaveShard::open(config, Box::new(SimMemory), &mut files.clone(), now)
             .expect("it opens");
@@ -188,6 +195,12 @@ impl TestSlave {
         self.receive_from(master);
     }
 
+    /// Connects, and replicates for `ms`.
+    pub(crate) fn follow(&mut self, master: &mut TestShard, ms: u64) {
+        self.connect(master);
+        self.pass_time(master, ms);
+    }
+
     /// Advances time by `ms`, and delivers everything that is sent.
     pub(crate) fn pass_time(&mut self, master: &mut TestShard, ms: u64) {
         for _ in 0..ms.div_ceil(50) {
@@ -227,15 +240,38 @@ pub(crate) fn master_with(
     TestShard::open_at(ShardConfig { replication, ..config() }, files, now)
 }
 
+pub(crate) fn async_master(epoch_id: u64, files: MemoryFiles, now: Now) -> TestShard {
+    master_with(ReplicationConfig { epoch_id, ..async_replication() }, files, now)
+}
+
 pub(crate) fn open_master() -> TestShard {
-    let replication = ReplicationConfig { epoch_id: 5001, ..async_replication() };
-    master_with(replication, MemoryFiles::default(), START)
+    async_master(5001, MemoryFiles::default(), START)
+}
+
+/// A master, and its topic `t` with this many batches of [`fill`].
+pub(crate) fn filled_master(batches: u64) -> (TestShard, u32) {
+    let mut master = open_master();
+    let topic = master.create_topic("t", 1);
+    fill(&mut master, topic, 0, batches);
+    (master, topic)
+}
+
+/// A [`filled_master`], a slave that has replicated for `ms`, and the topic.
+pub(crate) fn master_and_slave(batches: u64, ms: u64) -> (TestShard, TestSlave, u32) {
+    let (mut master, topic) = filled_master(batches);
+    let slave = TestSlave::following(&mut master, ms);
+    (master, slave, topic)
+}
+
+/// Closes the slave's connection, and drops the master's responses.
+pub(crate) fn disconnect_slave(master: &mut TestShard) {
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    master.responses.clear();
 }
 
 pub(crate) fn fill(master: &mut TestShard, topic: u32, from: u64, batches: u64) {
     for batch in 0..batches {
-        master.produce_numbered(topic, 0, from + batch * 20, 20, 900, Flush::Sync);
-        master.handle(Input::TurnEnd);
+        master.produce_in_turn(topic, 0, from + batch * 20, 20, 900, Flush::Sync);
     }
     master.responses.retain(|response| response.connection == SLAVE_LINK);
 }
@@ -247,6 +283,13 @@ pub(crate) fn client_response(master: &mut TestShard, sent: u64) -> Option<TestR
         |response: &TestResponse| response.correlation == sent && response.connection != SLAVE_LINK;
     let at = master.responses.iter().position(is_match)?;
     Some(master.responses.remove(at))
+}
+
+/// Ends the turn, and takes a client's response that must have come by then.
+#[track_caller]
+pub(crate) fn client_response_after_turn(master: &mut TestShard, sent: u64) -> TestResponse {
+    master.handle(Input::TurnEnd);
+    client_response(master, sent).expect("answered")
 }
 
 /// Every byte of the log that the slave has is the same at the master.
@@ -263,11 +306,7 @@ pub(crate) fn assert_replicated(master: &TestShard, slave: &TestSlave) {
 
 #[test]
 fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 200);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 300);
+    let (mut master, mut slave, topic) = master_and_slave(200, 300);
     assert_eq!(slave.errors, [""; 0]);
     fill(&mut master, topic, 4000, 100);
     slave.pass_time(&mut master, 1000);
@@ -280,8 +319,7 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
 
     slave.handle(&mut master, Input::Stop);
     assert!(slave.stopped);
-    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
-    let mut promoted = master_with(replication, slave.files, master.now);
+    let mut promoted = async_master(5002, slave.files, master.now);
     let mut offset = 0;
     while offset < 6000 {
         let sent = promoted.fetch(&[fetch_from(topic, 0, offset)], 0);
@@ -305,14 +343,9 @@ pub(crate) fn send_status(shard: &mut TestShard, sent: u64) -> Option<SendStatus
 
 #[test]
 fn consumers_see_only_what_all_in_sync_replicas_have() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 1);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 300);
+    let (mut master, mut slave, topic) = master_and_slave(1, 300);
     assert_eq!(master.core.metrics().in_sync, 2);
-    let sent = master.produce_numbered(topic, 0, 20, 1, 100, Flush::Sync);
-    master.handle(Input::TurnEnd);
+    let sent = master.produce_in_turn(topic, 0, 20, 1, 100, Flush::Sync);
     assert_eq!(
         send_status(&mut master, sent),
         Some(SendStatus::SendOk),
@@ -327,17 +360,12 @@ fn consumers_see_only_what_all_in_sync_replicas_have() {
 
 #[test]
 fn a_fetch_from_disk_ends_at_the_watermark() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 1);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 300);
+    let (mut master, _slave, topic) = master_and_slave(1, 300);
     assert_eq!(master.core.metrics().in_sync, 2);
     // Enough messages that the first are only on disk, in an indexed segment.
     fill(&mut master, topic, 20, 200);
     let fetched = master.fetch(&[fetch_from(topic, 0, 0)], 0);
-    master.handle(Input::TurnEnd);
-    let found = body_numbers(&client_response(&mut master, fetched).unwrap().records);
+    let found = body_numbers(&client_response_after_turn(&mut master, fetched).records);
     assert_eq!(found, (0..20).collect::<Vec<_>>());
 }
 
@@ -356,15 +384,12 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
     master.advance(2001);
     let topic = master.create_topic("t", 1);
     let send = |master: &mut TestShard, number| {
-        let sent = master.produce_numbered(topic, 0, number, 1, 100, Flush::Sync);
-        master.handle(Input::TurnEnd);
-        sent
+        master.produce_in_turn(topic, 0, number, 1, 100, Flush::Sync)
     };
     let alone = send(&mut master, 0);
     assert_eq!(send_status(&mut master, alone), Some(SendStatus::SlaveNotAvailable));
     assert_eq!(master.core.metrics().degraded_acks, 1);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 300);
+    let mut slave = TestSlave::following(&mut master, 300);
     let both = send(&mut master, 1);
     assert_eq!(send_status(&mut master, both), None);
     slave.receive_from(&mut master);
@@ -382,8 +407,7 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
 /// again must not seem unnecessary.
 #[test]
 fn a_partitioned_master_acknowledges_nothing() {
-    let mut first = open_master();
-    let topic = first.create_topic("t", 1);
+    let (first, topic) = filled_master(0);
     let slave = InSyncMember { replica_number: 1, disk_id: 901, is_controller_approved: true };
     let elected = ElectedEpoch {
         epoch: 9,
@@ -397,12 +421,9 @@ fn a_partitioned_master_acknowledges_nothing() {
         ReplicationConfig { mode: ReplicationMode::Sync, epoch_id, elected, ..async_replication() };
     let config = ShardConfig { replication: waits.clone(), ..config() };
     let mut master = TestShard::open_in_multi_shard_broker(config, first.files, first.now);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 1000);
+    let mut slave = TestSlave::following(&mut master, 1000);
     let send = |master: &mut TestShard, number| {
-        let sent = master.produce_numbered(topic, 0, number, 1, 100, Flush::Sync);
-        master.handle(Input::TurnEnd);
-        sent
+        master.produce_in_turn(topic, 0, number, 1, 100, Flush::Sync)
     };
     let both = send(&mut master, 0);
     slave.pass_time(&mut master, 100);
@@ -415,17 +436,12 @@ fn a_partitioned_master_acknowledges_nothing() {
 
 #[test]
 fn a_slave_truncates_what_its_master_does_not_have() {
-    let mut old = open_master();
-    let topic = old.create_topic("t", 1);
-    fill(&mut old, topic, 0, 10);
-    let mut slave = TestSlave::connected_to(&mut old);
-    slave.pass_time(&mut old, 1000);
+    let (mut old, mut slave, topic) = master_and_slave(10, 1000);
     slave.handle(&mut old, Input::Stop);
     // The old master keeps writing alone, and the slave is promoted.
     old.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     fill(&mut old, topic, 9000, 120);
-    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
-    let mut new = master_with(replication, slave.files, old.now);
+    let mut new = async_master(5002, slave.files, old.now);
     fill(&mut new, topic, 200, 5);
 
     let mut slave = TestSlave::open(old.files, new.now);
@@ -437,8 +453,7 @@ fn a_slave_truncates_what_its_master_does_not_have() {
     assert!(
         slave.follower.metrics().flushed < before && slave.follower.metrics().truncated_bytes > 0
     );
-    slave.connect(&mut new);
-    slave.pass_time(&mut new, 1000);
+    slave.follow(&mut new, 1000);
     assert_replicated(&new, &slave);
     assert_eq!(new.core.metrics().in_sync, 2);
 }
@@ -447,15 +462,10 @@ fn a_slave_truncates_what_its_master_does_not_have() {
 /// others.
 #[test]
 fn a_crashed_master_is_electable_at_once_after_replicating_its_successor() {
-    let mut old = open_master();
-    let topic = old.create_topic("t", 1);
-    fill(&mut old, topic, 0, 10);
-    let mut slave = TestSlave::connected_to(&mut old);
-    slave.pass_time(&mut old, 1000);
+    let (mut old, mut slave, topic) = master_and_slave(10, 1000);
     slave.handle(&mut old, Input::Stop);
     old.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
-    let mut new = master_with(replication, slave.files, old.now);
+    let mut new = async_master(5002, slave.files, old.now);
 
     let mut slave = TestSlave::open(old.files, new.now);
     assert!(slave.follower.replica_view().has_crashed);
@@ -470,67 +480,52 @@ fn a_crashed_master_is_electable_at_once_after_replicating_its_successor() {
 fn a_promoted_slave_has_what_its_master_had_lost_to_corruption() {
     // Topics are numbered by the second in which their master started.
     let now = Now { wall_ms: 1_800_000_000_000, ..START };
-    let replication = ReplicationConfig { epoch_id: 5001, ..async_replication() };
-    let mut master = master_with(replication, MemoryFiles::default(), now);
+    let mut master = async_master(5001, MemoryFiles::default(), now);
     let topic = master.create_topic("t", 1);
     let corrupt_at = master.core.metrics().flushed;
     let lost = master.create_topic("lost", 1);
     fill(&mut master, topic, 0, 3);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 5000);
+    let mut slave = TestSlave::following(&mut master, 5000);
     master.files.write(corrupt_at, &[0x77; 4096]);
     // The master gives the next topic the same version, and its queue skips offsets.
-    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
-    let mut master = master_with(replication, master.files, master.now);
+    let mut master = async_master(5002, master.files, master.now);
     assert_eq!(master.core.corrupt_ranges().len(), 1);
     let next = master.create_topic("next", 1);
     fill(&mut master, topic, 60, 1);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 600);
+    slave.follow(&mut master, 600);
     slave.handle(&mut master, Input::Stop);
-    let replication = ReplicationConfig { epoch_id: 5003, ..async_replication() };
-    let mut promoted = master_with(replication, slave.files, master.now);
+    let mut promoted = async_master(5003, slave.files, master.now);
     assert!(lost != next);
     for topic in [topic, lost, next] {
-        let sent = promoted.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
-        promoted.handle(Input::TurnEnd);
+        let sent = promoted.produce_in_turn(topic, 0, 0, 1, 100, Flush::Sync);
         assert_eq!(send_status(&mut promoted, sent), Some(SendStatus::SendOk), "topic {topic}");
     }
 }
 
 #[test]
 fn a_slave_that_was_offline_for_too_long_replicates_from_scratch() {
-    let mut old = open_master();
-    let topic = old.create_topic("t", 1);
-    fill(&mut old, topic, 0, 10);
-    let mut slave = TestSlave::connected_to(&mut old);
-    slave.pass_time(&mut old, 600);
+    let (_, mut slave, _) = master_and_slave(10, 600);
     // This master has a log of the same name, and no epoch in common with the slave.
-    let replication = ReplicationConfig { epoch_id: 6001, ..async_replication() };
-    let mut other = master_with(replication, MemoryFiles::default(), START);
+    let mut other = async_master(6001, MemoryFiles::default(), START);
     let topic = other.create_topic("u", 1);
     fill(&mut other, topic, 0, 30);
     slave.connect(&mut other);
     assert!(slave.wants_reopening, "{:?}", slave.errors);
     let mut slave = slave.reopen(&mut other);
-    slave.connect(&mut other);
-    slave.pass_time(&mut other, 1000);
+    slave.follow(&mut other, 1000);
     assert_replicated(&other, &slave);
 }
 
 #[test]
 fn a_slave_missing_the_oldest_segment_of_its_master_is_the_last_choice() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 200);
+    let (mut master, _) = filled_master(200);
     let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
     for is_missing in [false, true] {
         if is_missing {
             slave.files.remove_segment(0).unwrap();
             slave = slave.reopen(&mut master);
         }
-        slave.connect(&mut master);
-        slave.pass_time(&mut master, 2000);
+        slave.follow(&mut master, 2000);
         assert_replicated(&master, &slave);
         assert_eq!(slave.follower.replica_view().is_corrupt, is_missing);
     }
@@ -549,26 +544,20 @@ fn crashed_replica(master: &mut TestShard) -> (MemoryFiles, u64) {
 
 #[test]
 fn a_torn_write_is_found_before_an_intact_segment() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 200);
+    let (mut master, _) = filled_master(200);
     let (files, end) = crashed_replica(&mut master);
     files.write(600 << 10, &[0; 4096]);
     let mut slave = TestSlave::open(files, master.now);
     let metrics = slave.follower.metrics();
     assert!(metrics.flushed <= 600 << 10 && metrics.torn_bytes > end / 2, "{metrics:?}");
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 1000);
+    slave.follow(&mut master, 1000);
     assert_replicated(&master, &slave);
 }
 
 #[test]
 fn a_slave_that_crashed_still_knows_the_epochs_of_its_log() {
-    let mut first = open_master();
-    let topic = first.create_topic("t", 1);
-    fill(&mut first, topic, 0, 100);
-    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
-    let mut master = master_with(replication, first.files, first.now);
+    let (first, topic) = filled_master(100);
+    let mut master = async_master(5002, first.files, first.now);
     fill(&mut master, topic, 2000, 100);
     let (files, end) = crashed_replica(&mut master);
     let mut slave = TestSlave::open(files, master.now);
@@ -577,24 +566,28 @@ fn a_slave_that_crashed_still_knows_the_epochs_of_its_log() {
     assert_eq!(slave.follower.metrics().flushed, end);
 }
 
-/// A master that has holes in its log, and the topic of which nothing has expired.
-fn master_with_holes() -> (TestShard, u32) {
+/// The settings of a master that soon punches holes.
+pub(crate) fn punching_config() -> ShardConfig {
     let replication = ReplicationConfig { epoch_id: 5001, replica_id: 900, ..async_replication() };
-    let config = ShardConfig {
+    ShardConfig {
         replication,
         retention_ms: 0,
         hole_bytes_min: 16 << 10,
         snapshot_bytes: 256 << 10,
         snapshot_interval_ms: 0,
         ..config()
-    };
-    let (mut master, kept) = TestShard::with_topic(config, "kept", 1);
+    }
+}
+
+/// A master that has holes in its log, and the topic of which nothing has expired.
+fn master_with_holes() -> (TestShard, u32) {
+    let (mut master, kept) = TestShard::with_topic(punching_config(), "kept", 1);
     let short = master.create_expiring_topic("short", 1, 2_000);
     for n in 0..60 {
         fill(&mut master, kept, n * 40, 2);
         fill(&mut master, short, n * 40, 2);
     }
-    (0..60).for_each(|_| master.advance(1000));
+    master.advance_in_steps(60, 1000);
     assert!(master.core.metrics().punched_bytes > 0);
     (master, kept)
 }
@@ -644,18 +637,14 @@ fn a_replica_whose_log_ends_with_a_hole_continues_after_it() {
     let (files, _) = crashed_replica(&mut master);
     truncate_after_hole(&files);
     let mut slave = TestSlave::open(files, master.now);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 2_000);
+    slave.follow(&mut master, 2_000);
     assert_eq!(slave.errors, [""; 0]);
     assert_eq!(slave.read_all(&mut master, kept, 0), (0..2_400).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_slave_with_a_full_disk_keeps_its_master_and_little_in_memory() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 300);
+    let (mut master, mut slave, topic) = master_and_slave(0, 300);
     slave.disk_full = true;
     let mut held = 0;
     for round in 0..30 {

@@ -1,7 +1,7 @@
 //! Requests that were queued in the runtime before the shard could handle them.
 
-use crate::harness::{TestShard, body_numbers, build_batch, config, fetch_from};
-use ringmq_core::{Input, ShardConfig};
+use crate::harness::{TestShard, body_numbers, build_batch, config};
+use ringmq_core::ShardConfig;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 
@@ -31,8 +31,6 @@ fn sends_that_waited_too_long_are_rejected_with_a_backoff_and_not_stored() {
         let (status, backoff_ms) = send(&mut shard, topic, 1, longest_ms + 1).unwrap_err();
         assert!(status == Status::Busy && backoff_ms > 0, "{status}, {backoff_ms} ms");
         // Consumers are served all the same: their requests cost nothing that others wait for.
-        let sent = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(body_numbers(&shard.take_response(sent).unwrap().records), [0]);
+        assert_eq!(body_numbers(&shard.fetch_in_turn(topic, 0, 0).records), [0]);
     }
 }

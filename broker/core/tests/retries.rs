@@ -8,8 +8,7 @@ use ringmq_schema::admin::{
 };
 use ringmq_schema::build::{MessageOrigin, MessageSpec};
 use ringmq_schema::consume::{
-    CommitEntry, CommitOffsetsAnswer, FetchAnswer, FetchArgs, FetchQueue, FetchedQueue,
-    GroupHeartbeatAnswer, MemberId,
+    CommitEntry, CommitOffsetsAnswer, FetchArgs, FetchQueue, GroupHeartbeatAnswer, MemberId,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::field_ids;
@@ -68,13 +67,9 @@ fn upsert_group(
 fn settings_of(shard: &mut TestShard) -> RetrySettings {
     let response = shard.upsert_group(Opcode::CreateGroup, "billing", None);
     let response = response.read::<GroupAnswer>();
-    let settings = response.group().unwrap().settings().unwrap();
-    let delays: Vec<u64> = settings.retry_delays_ms().into_iter().flatten().collect();
-    RetrySettings {
-        retry_delays_ms: delays,
-        max_attempts: settings.max_attempts(),
-        consume_enabled: settings.consume_enabled(),
-    }
+    let stored = response.group().unwrap().settings().unwrap();
+    let delays: Vec<u64> = stored.retry_delays_ms().into_iter().flatten().collect();
+    settings(&delays, stored.max_attempts(), stored.consume_enabled())
 }
 
 /// Sends a heartbeat that subscribes to these topics. Returns the group, and each queue that is
@@ -120,11 +115,7 @@ impl RetryFixture {
             member_low: MEMBER.1,
             generation: self.generation,
             topic: self.topic,
-            queue: 0,
-            offset: 0,
             attempts,
-            delay_ms: 0,
-            dead_letter: false,
             ..Default::default()
         }
     }
@@ -399,8 +390,7 @@ fn a_group_whose_consumption_is_switched_off_gets_nothing_and_can_commit() {
         let member = MemberId::new(MEMBER.0, MEMBER.1);
         let args = FetchArgs { group, member: Some(&member), ..Default::default() };
         let response = fixture.shard.call_fetch(&[queue], &[], args);
-        let fetched = response.read::<FetchAnswer>();
-        let fetched: &FetchedQueue = fetched.queues().unwrap().get(0);
+        let fetched = response.first_queue().unwrap();
         (Status::from_code(fetched.status()), records(&response.records).count())
     };
     assert_eq!(fetch(&mut fixture), (Status::Ok, 1));

@@ -2,9 +2,9 @@
 
 use crate::harness::{MemoryFiles, TestShard};
 use crate::repairs::{FakeReplicas, flip_bit, master_config, record_positions};
-use crate::replicas::{SLAVE_LINK, TestSlave, assert_replicated, fill};
+use crate::replicas::{TestSlave, assert_replicated, disconnect_slave, fill};
 use crate::scrub::{ReplicaPair, read_all};
-use ringmq_core::{BLOCK_BYTES, Input, ShardConfig};
+use ringmq_core::{BLOCK_BYTES, ShardConfig};
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{HEADER_BYTES, RecordKind};
 
@@ -23,8 +23,7 @@ fn skip_unrepaired_config(epoch_id: u64) -> ShardConfig {
 /// follow.
 fn filled_pair(batches: u64) -> ReplicaPair {
     let (mut master, topic) = TestShard::with_topic(skip_unrepaired_config(5001), "t", 1);
-    master.produce_numbered(topic, 0, 0, 20, 1_000, Flush::Sync);
-    master.handle(Input::TurnEnd);
+    master.produce_in_turn(topic, 0, 0, 20, 1_000, Flush::Sync);
     fill(&mut master, topic, 20, batches);
     ReplicaPair::with_new_slave(master, topic)
 }
@@ -123,8 +122,7 @@ fn a_new_replica_gets_the_intact_messages_of_a_corrupt_unit() {
         let mut pair = filled_pair(batches);
         let position = record_positions(&pair.master.files, RecordKind::Message)[7];
         flip_bit(&pair.master.files, position + FLIP_OFFSETS[3]);
-        pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-        pair.master.responses.clear();
+        disconnect_slave(&mut pair.master);
         pair.slave.files = MemoryFiles::default();
         pair.restart_slave(0);
         pair.advance(5_000);
@@ -153,8 +151,7 @@ fn crashed_pair() -> (ReplicaPair, [MemoryFiles; 2]) {
     pair.advance(2_000);
     let topic = pair.topic;
     let page = pair.slave.files.2.borrow().clone();
-    pair.master.produce_numbered(topic, 0, 20, 20, 1_000, Flush::Sync);
-    pair.master.handle(Input::TurnEnd);
+    pair.master.produce_in_turn(topic, 0, 20, 20, 1_000, Flush::Sync);
     pair.advance(50);
     let files = [&pair.master.files, &pair.slave.files].map(|files| files.deep_copy());
     // The slave's replica page is written a moment later.

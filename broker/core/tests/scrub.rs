@@ -223,7 +223,7 @@ fn an_unreadable_range_is_not_corrupt_and_a_replica_replaces_it() {
             assert!(pair.master.core.metrics().repaired_bytes > 0);
         } else {
             // Until the next round.
-            (0..12).for_each(|_| pair.master.advance(1_000));
+            pair.master.advance_in_steps(12, 1_000);
             assert!(pair.master.core.metrics().scrubbed_bytes > metrics.scrubbed_bytes);
         }
         assert!(read_all(&mut pair.master, pair.topic).into_iter().eq(0..MESSAGES));

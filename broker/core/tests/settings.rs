@@ -1,18 +1,17 @@
 //! Settings of a replica set in its log.
 
-use crate::harness::{MemoryFiles, START, TestShard, config};
+use crate::harness::{MemoryFiles, START, TestShard, config, try_open};
 use crate::replicas::{
-    SLAVE_LINK, TestSlave, client_response, fill, master_with, open_master, slave_config_for,
+    TestSlave, client_response, disconnect_slave, fill, master_with, open_master, slave_config_for,
 };
 use ringmq_core::settings::{ReplicaSetSettings, RetentionLimits, SettingOverridesRequest};
-use ringmq_core::{Input, OpenError, Outbox, ReplicationConfig, Shard, ShardConfig};
+use ringmq_core::{Input, OpenError, ReplicationConfig, ShardConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::{self, HEADER_BYTES, RecordHeader, RecordKind, UNIT_HEADER_BYTES};
 use ringmq_schema::zerocopy::FromBytes as _;
-use ringmq_sim::memory::SimMemory;
 use std::sync::Arc;
 
 /// Correlation ID of the `ChangeConfig` requests.
@@ -42,14 +41,12 @@ fn attach_slave(
     retention: [u64; 3],
     known: Arc<ReplicaSetSettings>,
 ) -> TestSlave {
-    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-    master.responses.clear();
+    disconnect_slave(master);
     let mut config = slave_config_for(1);
     (config.replication.retention, config.replication.replica_set_settings) =
         (RetentionLimits(retention), known);
     let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
-    slave.connect(master);
-    slave.pass_time(master, 300);
+    slave.follow(master, 300);
     slave
 }
 
@@ -119,8 +116,7 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
     let mut master = master_with(with(1, own), MemoryFiles::default(), START);
     let config = ShardConfig { replication: with(2, RetentionLimits([1; 3])), ..config() };
     let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 300);
+    slave.follow(&mut master, 300);
     let mut next = master_with(with(2, RetentionLimits([1; 3])), slave.files, master.now);
     for retention in [own.0, [1; 3]] {
         attach_slave(&mut next, retention, Arc::default());
@@ -169,8 +165,7 @@ fn an_intact_record_of_a_newer_version_is_neither_corruption_nor_a_torn_tail() {
             header.update_checksum();
         }
         let before = files.0.borrow().clone();
-        let opened =
-            Shard::open(config(), Box::new(SimMemory), &mut files, START, &mut Outbox::default());
+        let opened = try_open(config(), &mut files, START);
         let error = opened.unwrap_err();
         assert!(matches!(error, OpenError::WrittenByNewerVersion { .. }), "{error}");
         assert!(*files.0.borrow() == before, "nothing was changed");

@@ -1,14 +1,14 @@
 //! What must not grow with the number of shards: the excess over a size limit, and the messages
 //! between idle shards.
 
-use crate::harness::{MemoryFiles, START, TestShard, XorShiftRng, build_batch, fetch_from};
+use crate::acls::administrator;
+use crate::harness::{MemoryFiles, START, TestShard, XorShiftRng, build_batch};
 use crate::pop::PopSpec;
 use crate::start_offsets::{MultiShardBroker, config};
-use ringmq_access::{User, UserLimits, scram::ScramKeys};
+use ringmq_access::{User, UserLimits};
 use ringmq_core::ShardConfig;
 use ringmq_core::peer::PeerMessage;
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
-use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::retry::{PurgeQueue, PurgeQueueArgs};
@@ -89,11 +89,9 @@ impl FilledBroker {
     /// The bytes that consumers can read. Asserts that each shard has kept its newest messages.
     fn kept_bytes(&mut self) -> u64 {
         let min_offsets = Vec::from_iter((0..QUEUES).map(|queue| {
-            let beyond = fetch_from(self.topic, queue, u64::MAX / 2);
-            let shard = self.shard_of(queue);
-            let request = shard.fetch(&[beyond], 0);
-            let response = shard.take_response(request).unwrap();
-            response.read::<FetchAnswer>().queues().unwrap().get(0).min_offset()
+            let topic = self.topic;
+            let response = self.shard_of(queue).fetch_at_once(topic, queue, u64::MAX / 2);
+            response.first_queue().unwrap().min_offset()
         }));
         let mut has_kept = vec![false; self.broker.shards.len()];
         let mut kept = 0;
@@ -109,11 +107,8 @@ impl FilledBroker {
 
     /// An administrator, against whom every topic counts.
     fn set_quota(&mut self, name: &str, stored_bytes: u64, creates: bool) {
-        let user = User {
-            is_administrator: true,
-            limits: UserLimits { stored_bytes, ..UserLimits::default() },
-            ..User::new(name, ScramKeys::decoy_for_unknown_user(b"", name))
-        };
+        let limits = UserLimits { stored_bytes, ..UserLimits::default() };
+        let user = User { limits, ..administrator(name) };
         self.broker.call(0, Opcode::ChangeAccess, |fbb| {
             let user = Some(user.write(fbb, true));
             let named = Some(ringmq_schema::field_ids::user::ALL.0);

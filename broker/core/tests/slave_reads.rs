@@ -1,8 +1,11 @@
 //! Consumers that read from a slave.
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, fetch_from};
-use crate::replicas::{SLAVE_LINK, TestSlave, fill, open_master, slave_config_for};
-use ringmq_core::{Input, ReplicationConfig, ShardConfig};
+use crate::harness::{MemoryFiles, START, TestResponse, TestShard, body_numbers, fetch_from};
+use crate::replicas::{
+    SLAVE_LINK, TestSlave, client_response_after_turn, fill, master_and_slave, master_with,
+    punching_config, slave_config_for,
+};
+use ringmq_core::{Input, ReplicationConfig};
 use ringmq_schema::admin::{
     CreateGroup, CreateGroupArgs, ListTopics, ListTopicsAnswer, ListTopicsArgs,
 };
@@ -69,11 +72,7 @@ impl TestSlave {
 }
 
 fn replicated_pair(messages: u64) -> (TestShard, TestSlave, u32) {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, messages / 20);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 600);
+    let (master, slave, topic) = master_and_slave(messages / 20, 600);
     assert_eq!(slave.errors, [""; 0]);
     (master, slave, topic)
 }
@@ -118,9 +117,7 @@ fn a_slave_serves_everything_whether_its_master_is_online_or_not() {
 #[test]
 fn a_reader_sees_nothing_that_another_slave_is_missing() {
     let (mut master, mut slave, topic) = replicated_pair(100);
-    let config =
-        ShardConfig { replication: slave_config_for(2).replication, ..slave_config_for(2) };
-    let mut other = TestSlave::open_with(config, MemoryFiles::default(), master.now);
+    let mut other = TestSlave::open_with(slave_config_for(2), MemoryFiles::default(), master.now);
     // Both slaves are in sync, on connections of their own.
     let deliver = |master: &mut TestShard, slave: &mut TestSlave, other: &mut TestSlave| {
         for _ in 0..20 {
@@ -137,8 +134,7 @@ fn a_reader_sees_nothing_that_another_slave_is_missing() {
         deliver(&mut master, &mut slave, &mut other);
     }
     assert_eq!(master.core.metrics().in_sync, 3);
-    let sent = master.produce_numbered(topic, 0, 100, 1, 100, Flush::Sync);
-    master.handle(Input::TurnEnd);
+    let sent = master.produce_in_turn(topic, 0, 100, 1, 100, Flush::Sync);
     assert!(master.take_response(sent).is_some());
     slave.receive_from(&mut master);
     let metrics = slave.follower.metrics();
@@ -189,8 +185,7 @@ fn a_slave_serves_offsets_and_lag_and_rejects_commits() {
         )
     };
     let sent = master.send(Opcode::CommitOffsets, &[], commit);
-    master.handle(Input::TurnEnd);
-    assert_eq!(crate::replicas::client_response(&mut master, sent).unwrap().status, Status::Ok);
+    assert_eq!(client_response_after_turn(&mut master, sent).status, Status::Ok);
     // Commits become durable with the next sync.
     slave.pass_time(&mut master, 1000);
     slave.request(&mut master, Opcode::CommitOffsets, commit);
@@ -220,23 +215,15 @@ fn a_slave_serves_offsets_and_lag_and_rejects_commits() {
 #[test]
 fn a_master_sends_readers_of_old_messages_to_a_slave() {
     for read_from_slaves in [false, true] {
-        let mut master = crate::replicas::master_with(
-            ringmq_core::ReplicationConfig {
-                epoch_id: 5001,
-                read_from_slaves,
-                ..Default::default()
-            },
-            MemoryFiles::default(),
-            crate::harness::START,
-        );
+        let replication =
+            ReplicationConfig { epoch_id: 5001, read_from_slaves, ..Default::default() };
+        let mut master = master_with(replication, MemoryFiles::default(), START);
         let topic = master.create_topic("t", 1);
         fill(&mut master, topic, 0, 250);
-        let mut slave = TestSlave::connected_to(&mut master);
-        slave.pass_time(&mut master, 600);
+        let _slave = TestSlave::following(&mut master, 600);
         let mut suggested = |offset| {
             let sent = master.fetch(&[fetch_from(topic, 0, offset)], 0);
-            master.handle(Input::TurnEnd);
-            let response = crate::replicas::client_response(&mut master, sent).unwrap();
+            let response = client_response_after_turn(&mut master, sent);
             assert_eq!(body_numbers(&response.records).first(), Some(&offset));
             response.read::<FetchAnswer>().slave()
         };
@@ -247,23 +234,10 @@ fn a_master_sends_readers_of_old_messages_to_a_slave() {
 
 #[test]
 fn a_reader_that_waits_while_its_slave_catches_up_sees_no_hole_as_corrupt() {
-    let config = ShardConfig {
-        replication: ReplicationConfig {
-            epoch_id: 5001,
-            replica_id: 900,
-            ..crate::replicas::async_replication()
-        },
-        retention_ms: 0,
-        hole_bytes_min: 16 << 10,
-        snapshot_bytes: 256 << 10,
-        snapshot_interval_ms: 0,
-        ..crate::harness::config()
-    };
-    let (mut master, kept) = TestShard::with_topic(config, "kept", 1);
+    let (mut master, kept) = TestShard::with_topic(punching_config(), "kept", 1);
     let short = master.create_expiring_topic("short", 1, 2_000);
     fill(&mut master, short, 0, 1);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 600);
+    let mut slave = TestSlave::following(&mut master, 600);
     // The slave has none of these offsets yet.
     let offsets = (100..2000).step_by(100);
     for offset in offsets.clone() {
@@ -280,8 +254,7 @@ fn a_reader_that_waits_while_its_slave_catches_up_sees_no_hole_as_corrupt() {
         fill(&mut master, short, 20 + n * 40, 2);
         master.advance(200);
     }
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 1000);
+    slave.follow(&mut master, 1000);
     assert_eq!(slave.responses.len(), offsets.count());
     for response in &slave.responses {
         let queues = response.read::<FetchAnswer>().queues().unwrap();

@@ -4,7 +4,7 @@ use crate::definitions::sync_definitions;
 use crate::harness::{
     FilterSpec, TestResponse, TestShard, body_numbers, config, encode, fetch_from, topic_args,
 };
-use crate::pop::{PopSpec, ack, committed_offset, make_fifo, parse_popped, receipts};
+use crate::pop::{PopSpec, committed_offset, make_fifo, numbers, parse_popped, pop_and_ack};
 use crate::replicas::{TestSlave, client_response, open_master};
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::{Input, ShardConfig};
@@ -132,15 +132,7 @@ impl Release {
     }
 
     fn pop_all(&mut self, spec: PopSpec<'_>) -> Vec<u64> {
-        let mut all = Vec::new();
-        loop {
-            let popped = spec.pop(&mut self.shard);
-            if popped.is_empty() {
-                return all;
-            }
-            ack(&mut self.shard, spec.group, &receipts(spec.topic, &popped));
-            all.extend(popped.iter().map(|(number, _)| number));
-        }
+        numbers(&pop_and_ack(&mut self.shard, spec))
     }
 
     fn popped(&mut self) -> [Vec<u64>; 2] {
@@ -395,8 +387,7 @@ fn a_slave_applies_the_split() {
     let topic = master.create_topic("orders", 1);
     let groups = [STABLE, CANARY].map(|name| master.create_group(name));
     master.store_numbered(topic, 0, 0, 4, 100);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 600);
+    let mut slave = TestSlave::following(&mut master, 600);
     let sent = send_split(&mut master, &odd_split().with_bound(0).with_bound(0));
     master.handle(Input::TurnEnd);
     slave.pass_time(&mut master, 600);

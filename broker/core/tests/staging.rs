@@ -1,13 +1,12 @@
 //! promise: ack-is-durable. ASYNC messages are acknowledged from the staging ring.
 
 use crate::harness::{
-    FailingFiles, MemoryFiles, START, TestShard, XorShiftRng, body_numbers, build_batch, config,
-    fetch_from, numbered_body,
+    FailingFiles, MemoryFiles, START, TestShard, XorShiftRng, body_numbers, config, fetch_from,
+    numbered_body, try_open,
 };
 use crate::replicas::TestSlave;
 use ringmq_core::{
-    DiskError, Input, LogFiles, Outbox, RecoveredRingUnits, ReplicationConfig, Shard, ShardConfig,
-    SlaveShard,
+    DiskError, Input, LogFiles, RecoveredRingUnits, ReplicationConfig, ShardConfig, SlaveShard,
 };
 use ringmq_schema::consume::{
     Fetch, FetchArgs, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
@@ -44,10 +43,8 @@ impl StagingRingFixture {
 
     /// Sends one message. Returns whether it is acknowledged immediately.
     fn send_is_acked_at_once(&mut self, flush: Flush, bytes: usize) -> bool {
-        let run = build_batch(self.topic, 0, self.sent_count, 1, bytes);
-        let request = self.shard.produce(self.topic, 0, &run, 1, flush);
+        let request = self.shard.produce_in_turn(self.topic, 0, self.sent_count, 1, bytes, flush);
         self.sent_count += 1;
-        self.shard.handle(Input::TurnEnd);
         self.shard
             .take_response(request)
             .inspect(|response| assert_eq!(response.status, Status::Ok))
@@ -62,8 +59,7 @@ impl StagingRingFixture {
     fn send_is_acked_before_write(&mut self) -> bool {
         self.shard.hold_writes = true;
         let is_staged = self.async_send_is_acked_at_once(10);
-        self.shard.hold_writes = false;
-        self.shard.finish_writes();
+        self.shard.resume_writes();
         is_staged
     }
 
@@ -226,15 +222,8 @@ fn a_replay_can_be_interrupted_and_a_slave_replays_too() {
     let mut fixture = StagingRingFixture::new(small_config());
     assert!(fixture.async_send_is_acked_at_once(10) && fixture.async_send_is_acked_at_once(10));
     for calls in 0..4 {
-        let mut files =
-            FailingFiles { files: fixture.shard.files.deep_copy(), changes_until_failure: calls };
-        drop(Shard::open(
-            small_config(),
-            Box::new(SimMemory),
-            &mut files,
-            START,
-            &mut Outbox::default(),
-        ));
+        let mut files = FailingFiles::after_changes(fixture.shard.files.deep_copy(), calls);
+        drop(try_open(small_config(), &mut files, START));
         assert_eq!(fixture.count_recovered(files.files), 3);
     }
     let mut files = fixture.shard.files.deep_copy();
@@ -305,9 +294,7 @@ fn corruption_of_the_last_durable_unit_loses_no_staged_message() {
         files.write(position + at, &vec![0xa5; bytes]);
         let mut shard = TestShard::open(small_config(), files);
         assert_eq!(shard.core.corrupt_ranges().len(), 1);
-        let fetch = shard.fetch(&[fetch_from(fixture.topic, 0, 2)], 0);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [2]);
+        assert_eq!(body_numbers(&shard.fetch_in_turn(fixture.topic, 0, 2).records), [2]);
     }
 }
 
@@ -338,13 +325,7 @@ fn a_corrupt_or_foreign_ring_is_rejected_and_kept() {
     let foreign = StagingRingFixture::new(ShardConfig { log_id: 5, ..small_config() }).ring_bytes();
     for ring in [flipped, foreign, fixture.ring_bytes()[..8192].to_vec(), Vec::new()] {
         let mut files = fixture.files_with_ring(ring);
-        let opened = Shard::open(
-            small_config(),
-            Box::new(SimMemory),
-            &mut files,
-            START,
-            &mut Outbox::default(),
-        );
+        let opened = try_open(small_config(), &mut files, START);
         assert!(opened.unwrap_err().to_string().contains("staging.ring"));
         assert!(files.read_staging_ring().unwrap().is_some());
     }
@@ -354,12 +335,10 @@ fn a_corrupt_or_foreign_ring_is_rejected_and_kept() {
 fn staged_messages_count_as_lag_and_a_failed_master_sends_them() {
     let mut fixture =
         StagingRingFixture::new(ShardConfig { tail_cache_bytes: 16 << 10, ..config() });
-    let mut slave = TestSlave::connected_to(&mut fixture.shard);
-    slave.pass_time(&mut fixture.shard, 1000);
+    let mut slave = TestSlave::following(&mut fixture.shard, 1000);
     // These units need more responses than the slave has requested.
     for _ in 0..40 {
-        fixture.shard.produce_numbered(fixture.topic, 0, 1, 1, 10, Flush::Async);
-        fixture.shard.handle(Input::TurnEnd);
+        fixture.shard.produce_in_turn(fixture.topic, 0, 1, 1, 10, Flush::Async);
     }
     let master = &mut fixture.shard;
     let staged = master.core.metrics().appended;
@@ -395,7 +374,7 @@ fn the_ring_keeps_no_message_whose_log_space_was_reclaimed() {
             fixture.ring_bytes().windows(64).any(|it| it == &body[..64])
         };
         assert!(has_body(&fixture));
-        (0..120).for_each(|_| fixture.shard.advance(1000));
+        fixture.shard.advance_in_steps(120, 1000);
         assert_eq!(fixture.shard.core.metrics().segments_retired == 0, has_hole);
         assert!(!has_hole || fixture.shard.core.metrics().punched_bytes > 0);
         assert!(!has_body(&fixture), "with a hole: {has_hole}");
@@ -477,8 +456,7 @@ fn only_async_messages_are_read_before_the_flush_and_only_by_fetches_that_ask() 
     assert!(!fixture.send_is_acked_at_once(Flush::Sync, 10));
     fixture.async_send_is_acked_at_once(10);
     assert_eq!([early, plain].map(|fetch| received(&mut fixture, fetch)), [None, None]);
-    fixture.shard.hold_writes = false;
-    fixture.shard.finish_writes();
+    fixture.shard.resume_writes();
     assert_eq!(received(&mut fixture, early).unwrap()[0], 2);
     assert_eq!(received(&mut fixture, plain).unwrap()[0], 1);
 }

@@ -3,30 +3,19 @@
 use crate::harness::{MemoryFiles, START, TestShard, config};
 use crate::repairs::FakeReplicas;
 use crate::replicas::{
-    SLAVE_LINK, TestSlave, assert_replicated, client_response, fill, master_with, open_master,
+    SLAVE_LINK, TestSlave, assert_replicated, async_master, client_response, fill, master_and_slave,
 };
 use ringmq_core::{DiskError, Input, ReplicationConfig, ReplicationMode, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
-/// A master and its slave, both with `batches` of messages.
-fn filled_pair(batches: u64) -> (TestShard, TestSlave, u32) {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, batches);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 1500);
-    (master, slave, topic)
-}
-
 #[test]
 fn a_former_master_keeps_what_its_slaves_acknowledged_until_a_loss_is_accepted() {
-    let (mut old, mut slave, topic) = filled_pair(10);
+    let (mut old, mut slave, topic) = master_and_slave(10, 1500);
     let restored = slave.files.deep_copy();
     fill(&mut old, topic, 200, 10);
     slave.pass_time(&mut old, 1000);
-    let replication = ReplicationConfig { epoch_id: 5002, ..crate::replicas::async_replication() };
-    let mut new = master_with(replication, restored, old.now);
+    let mut new = async_master(5002, restored, old.now);
 
     let mut former = TestSlave::open(old.files, new.now);
     former.connect(&mut new);
@@ -40,7 +29,7 @@ fn a_former_master_keeps_what_its_slaves_acknowledged_until_a_loss_is_accepted()
 
 #[test]
 fn a_slave_with_a_truncated_segment_reports_it_and_replicates_it_again() {
-    let (mut master, mut slave, topic) = filled_pair(10);
+    let (mut master, mut slave, topic) = master_and_slave(10, 1500);
     slave.handle(&mut master, Input::Stop);
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     let end = slave.follower.replica_view().log_end;
@@ -58,36 +47,22 @@ fn a_slave_with_a_truncated_segment_reports_it_and_replicates_it_again() {
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     let mut slave = TestSlave::open(slave.files, master.now);
     fill(&mut master, topic, 200, 5);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 1000);
+    slave.follow(&mut master, 1000);
     assert_replicated(&master, &slave);
     assert!(slave.follower.replica_view().has_caught_up);
 }
 
 #[test]
 fn a_master_below_min_in_sync_stores_nothing() {
-    let replication = ReplicationConfig {
-        mode: ReplicationMode::Sync,
-        epoch_id: 7,
-        ..crate::replicas::async_replication()
-    };
-    let mut master = TestShard::open_in_multi_shard_broker(
-        ShardConfig { replication, ..config() },
-        MemoryFiles::default(),
-        START,
-    );
+    let mut master =
+        TestShard::open_in_multi_shard_broker(sync_master_config(7), MemoryFiles::default(), START);
     master.advance(2001);
     let topic = master.create_topic("t", 1);
-    let send = |master: &mut TestShard| {
-        let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
-        master.handle(Input::TurnEnd);
-        sent
-    };
+    let send = |master: &mut TestShard| master.produce_in_turn(topic, 0, 0, 1, 100, Flush::Sync);
     let unreplicated = send(&mut master);
     assert_eq!(client_response(&mut master, unreplicated).unwrap().status, Status::NotReady);
     assert_eq!(master.core.metrics().messages_in, 0);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 300);
+    let mut slave = TestSlave::following(&mut master, 300);
     let replicated = send(&mut master);
     slave.receive_from(&mut master);
     assert_eq!(client_response(&mut master, replicated).unwrap().status, Status::Ok);
@@ -111,13 +86,11 @@ fn slave_ahead_of_master() -> (TestShard, TestSlave, MemoryFiles, u64) {
         TestShard::open_in_multi_shard_broker(sync_master_config(7), MemoryFiles::default(), START);
     master.advance(2001);
     let topic = master.create_topic("t", 1);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 1500);
+    let mut slave = TestSlave::following(&mut master, 1500);
     let files = master.files.deep_copy();
     let watermark = master.core.metrics().watermark;
     master.hold_writes = true;
-    let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
-    master.handle(Input::TurnEnd);
+    let sent = master.produce_in_turn(topic, 0, 0, 1, 100, Flush::Sync);
     slave.receive_from(&mut master);
     assert!(slave.follower.metrics().flushed > master.core.metrics().flushed);
     assert_eq!(master.core.metrics().watermark, watermark);
@@ -130,8 +103,7 @@ fn master_and_slave_write_in_parallel_and_the_acknowledgement_waits_for_both() {
     let (mut master, mut slave, _, sent) = slave_ahead_of_master();
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     slave.handle(&mut master, Input::MasterDisconnected);
-    slave.connect(&mut master);
-    slave.pass_time(&mut master, 300);
+    slave.follow(&mut master, 300);
     assert!(!slave.wants_reopening && slave.errors.is_empty(), "{:?}", slave.errors);
     assert!(client_response(&mut master, sent).is_none());
     master.finish_writes();
@@ -158,8 +130,7 @@ fn a_write_that_the_master_lost_is_recovered_from_its_slave_or_truncated_there()
         assert_eq!(slave.wants_reopening, !is_online);
         master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
         let mut slave = TestSlave::open(slave.files, master.now);
-        slave.connect(&mut master);
-        slave.pass_time(&mut master, 1000);
+        slave.follow(&mut master, 1000);
         assert_replicated(&master, &slave);
         assert_eq!(master.core.metrics().in_sync, 2);
     }

@@ -60,6 +60,14 @@ impl MultiShardBroker {
         MultiShardBroker::open(&config(), &[MemoryFiles::default(), MemoryFiles::default()], START)
     }
 
+    /// A broker with the topic `orders` and the group `billing`, and their ids.
+    fn with_topic_and_group(queues: u32) -> (MultiShardBroker, u32, u32) {
+        let mut broker = MultiShardBroker::new();
+        let topic = broker.upsert_topic("orders", queues, Opcode::CreateTopic);
+        let group = broker.create_group("billing");
+        (broker, topic, group)
+    }
+
     /// Starts again from what is on the disks.
     pub(crate) fn restart(&self) -> MultiShardBroker {
         self.restart_with(self.shards[0].core.config())
@@ -202,9 +210,7 @@ impl MultiShardBroker {
 
 #[test]
 fn start_offsets_are_set_once_and_later_queues_have_none() {
-    let mut broker = MultiShardBroker::new();
-    let topic = broker.upsert_topic("orders", 2, Opcode::CreateTopic);
-    let group = broker.create_group("billing");
+    let (mut broker, topic, group) = MultiShardBroker::with_topic_and_group(2);
     (0..2).for_each(|queue| broker.send(topic, queue, 10 + u64::from(queue)));
     assert_eq!(broker.try_begin_group("billing", "orders", 0, true), Some(-1));
     assert_eq!(broker.start_offsets(group, topic, 2), [-1, -1]);
@@ -241,9 +247,7 @@ fn start_offsets_are_set_once_and_later_queues_have_none() {
 
 #[test]
 fn a_group_that_committed_somewhere_in_a_topic_has_begun_there() {
-    let mut broker = MultiShardBroker::new();
-    let topic = broker.upsert_topic("orders", 1, Opcode::CreateTopic);
-    let group = broker.create_group("billing");
+    let (mut broker, topic, group) = MultiShardBroker::with_topic_and_group(1);
     broker.send(topic, 0, 10);
     let shard = shard_of_queue(topic, 0, SHARDS);
     broker.call(shard, Opcode::CommitOffsets, |fbb| {
@@ -271,9 +275,7 @@ fn a_group_that_committed_somewhere_in_a_topic_has_begun_there() {
 
 #[test]
 fn a_group_that_began_elsewhere_starts_at_what_was_stored_since_then() {
-    let mut broker = MultiShardBroker::new();
-    let topic = broker.upsert_topic("orders", 2, Opcode::CreateTopic);
-    let group = broker.create_group("billing");
+    let (mut broker, topic, group) = MultiShardBroker::with_topic_and_group(2);
     for _ in 0..20 {
         // Most messages are in sealed segments.
         (0..2).for_each(|queue| broker.send(topic, queue, 300));
@@ -286,9 +288,7 @@ fn a_group_that_began_elsewhere_starts_at_what_was_stored_since_then() {
 #[test]
 fn a_retry_after_any_failed_step_keeps_the_start_offsets() {
     for delivered in 0..20 {
-        let mut broker = MultiShardBroker::new();
-        let topic = broker.upsert_topic("orders", 2, Opcode::CreateTopic);
-        let group = broker.create_group("billing");
+        let (mut broker, topic, group) = MultiShardBroker::with_topic_and_group(2);
         (0..2).for_each(|queue| broker.send(topic, queue, 10));
         broker.peer_deliveries_left = delivered;
         let has_begun = broker.try_begin_group("billing", "orders", 0, false).is_some();
@@ -309,9 +309,7 @@ fn a_retry_after_any_failed_step_keeps_the_start_offsets() {
 
 #[test]
 fn pops_start_where_the_group_began() {
-    let mut broker = MultiShardBroker::new();
-    let topic = broker.upsert_topic("orders", 2, Opcode::CreateTopic);
-    let group = broker.create_group("billing");
+    let (mut broker, topic, group) = MultiShardBroker::with_topic_and_group(2);
     (0..2).for_each(|queue| broker.send(topic, queue, 10));
     broker.begin_group("billing", "orders");
     (0..2).for_each(|queue| broker.send(topic, queue, 3));

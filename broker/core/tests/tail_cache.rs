@@ -36,8 +36,7 @@ fn fill(
     mut after_batch: impl FnMut(&mut TestShard, u64),
 ) {
     for first in (0..MESSAGES).step_by(batch as usize) {
-        shard.produce_numbered(topic, 0, first, batch.into(), 4096, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, first, batch.into(), 4096, Flush::Sync);
         after_batch(shard, first + u64::from(batch));
     }
 }

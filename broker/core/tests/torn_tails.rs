@@ -1,8 +1,8 @@
 //! Recovery wipes what could rejoin the log, and writes nothing where no write was torn.
 
 use crate::harness::{MemoryFiles, TestShard};
-use crate::replicas::{TestSlave, fill, open_master};
-use ringmq_core::{BLOCK_BYTES, Input};
+use crate::replicas::{TestSlave, filled_master, master_and_slave};
+use ringmq_core::BLOCK_BYTES;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::UNIT_HEADER_BYTES;
 
@@ -16,11 +16,7 @@ fn read_block(files: &MemoryFiles, position: u64) -> Vec<u8> {
 
 #[test]
 fn a_start_without_a_torn_write_wipes_nothing_in_any_role() {
-    let mut master = open_master();
-    let topic = master.create_topic("t", 1);
-    fill(&mut master, topic, 0, 10);
-    let mut slave = TestSlave::connected_to(&mut master);
-    slave.pass_time(&mut master, 1000);
+    let (master, slave, _) = master_and_slave(10, 1000);
     // A recycled segment has valid units of other positions.
     let stale = read_block(&master.files, 0);
     let position = master.core.metrics().flushed + 8 * BLOCK;
@@ -36,10 +32,8 @@ fn a_start_without_a_torn_write_wipes_nothing_in_any_role() {
 #[test]
 fn records_of_a_torn_unit_are_wiped_although_its_header_never_landed() {
     for is_recycled in [false, true] {
-        let mut master = open_master();
-        let topic = master.create_topic("t", 1);
-        master.produce_numbered(topic, 0, 0, 40, 1000, Flush::Sync);
-        master.handle(Input::TurnEnd);
+        let (mut master, topic) = filled_master(0);
+        master.produce_in_turn(topic, 0, 0, 40, 1000, Flush::Sync);
         let (position, bytes, _) = *master.writes.last().unwrap();
         assert!(bytes as u64 > 9 * BLOCK);
         master.files.write(position, &[0; UNIT_HEADER_BYTES]);

@@ -2,8 +2,8 @@
 //! lost or changed.
 
 use crate::harness::{
-    MemoryFiles, TestResponse, TestShard, XorShiftRng, body_numbers, encode, fetch_from,
-    numbered_body, tiny_segments,
+    MemoryFiles, TestResponse, TestShard, XorShiftRng, body_numbers, encode, numbered_body,
+    tiny_segments,
 };
 use ringmq_core::{DiskError, FlushMode, Input, ShardConfig};
 use ringmq_schema::admin::TopicArgs;
@@ -48,12 +48,16 @@ pub(crate) fn send_half(shard: &mut TestShard, topic: u32, number: u64) -> u64 {
     StoredId { shard: 0, position: table.position() }.to_number(1)
 }
 
+fn end_args(transaction: u64, outcome: Outcome) -> EndTransactionArgs<'static> {
+    EndTransactionArgs { transaction, outcome, message_id: None, following: None }
+}
+
 fn resolve(
     shard: &mut TestShard,
     transaction: u64,
     outcome: Outcome,
 ) -> Result<(Outcome, u64), Status> {
-    let args = EndTransactionArgs { transaction, outcome, message_id: None, following: None };
+    let args = end_args(transaction, outcome);
     let response =
         shard.call(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &args));
     if response.status != Status::Ok {
@@ -63,15 +67,19 @@ fn resolve(
     Ok((table.outcome(), table.offset()))
 }
 
+fn send_check_back_poll(shard: &mut TestShard, groups: &[&str], wait_ms: u32) -> u64 {
+    shard.send(Opcode::CheckBack, &[], |fbb| {
+        let groups: Vec<_> = groups.iter().map(|group| fbb.create_string(group)).collect();
+        let groups = Some(fbb.create_vector(&groups));
+        CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms })
+    })
+}
+
 /// Polls for the check-backs of these producer groups. Returns the transaction ID, check count and
 /// message number of each.
 fn poll_check_backs(shard: &mut TestShard, groups: &[&str]) -> Vec<(u64, u32, u64)> {
-    let response = shard.call(Opcode::CheckBack, &[], |fbb| {
-        let groups: Vec<_> = groups.iter().map(|group| fbb.create_string(group)).collect();
-        let groups = Some(fbb.create_vector(&groups));
-        CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms: 0 })
-    });
-    decode_check_backs(&response)
+    let sent = send_check_back_poll(shard, groups, 0);
+    decode_check_backs(&shard.finish_call(sent))
 }
 
 fn decode_check_backs(response: &TestResponse) -> Vec<(u64, u32, u64)> {
@@ -177,11 +185,7 @@ fn check_backs_repeat_until_commit_or_rollback() {
     assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     resolve(&mut shard, first, Outcome::Committed).unwrap();
     // A long-polling producer gets the check-back as soon as it is due.
-    let waiting = shard.send(Opcode::CheckBack, &[], |fbb| {
-        let group = fbb.create_string("shop");
-        let groups = Some(fbb.create_vector(&[group]));
-        CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms: 30_000 })
-    });
+    let waiting = send_check_back_poll(&mut shard, &["shop"], 30_000);
     run_for(&mut shard, 13_000);
     assert!(shard.take_response(waiting).is_none());
     run_for(&mut shard, 1_000);
@@ -204,7 +208,6 @@ fn half_messages_are_read_only_as_fast_as_producers_receive_them() {
     shard.hold_reads = true;
     run_for(&mut shard, 100_000);
     assert!((1..=32).contains(&shard.held_reads.len()), "{}", shard.held_reads.len());
-    shard.hold_reads = false;
     let before = shard.reads;
     shard.finish_reads();
     run_for(&mut shard, 29_000);
@@ -436,11 +439,7 @@ fn a_failed_shard_still_responds_to_check_back_polls() {
     let mut shard = TestShard::empty(config());
     let error = DiskError { operation: "write".into(), reason: "EIO".into() };
     shard.handle(Input::DiskFailed { error });
-    let waiting = shard.send(Opcode::CheckBack, &[], |fbb| {
-        let group = fbb.create_string("shop");
-        let groups = Some(fbb.create_vector(&[group]));
-        CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms: 500 })
-    });
+    let waiting = send_check_back_poll(&mut shard, &["shop"], 500);
     run_for(&mut shard, 1_000);
     assert_eq!(decode_check_backs(&shard.take_response(waiting).expect("its time is over")), []);
 }
@@ -458,7 +457,6 @@ fn a_transaction_that_ends_while_it_is_read_for_display_is_not_found() {
         shard.send(Opcode::ListTransactions, &[], |fbb| ListTransactions::create(fbb, &args));
     assert_eq!(shard.held_reads.len(), 1, "the half message is no longer in memory");
     resolve(&mut shard, transaction, Outcome::RolledBack).unwrap();
-    shard.hold_reads = false;
     shard.finish_reads();
     assert_eq!(shard.take_response(sent).map(|response| response.status), Some(Status::NotFound));
 }
@@ -475,12 +473,7 @@ fn a_failed_or_stopping_shard_rejects_commits() {
             shard.try_store(topic, 0, &record(topic, number, None, 0), 1);
         }
         shard.hold_reads = true;
-        let args = EndTransactionArgs {
-            transaction: second,
-            outcome: Outcome::Committed,
-            message_id: None,
-            following: None,
-        };
+        let args = end_args(second, Outcome::Committed);
         let sent =
             shard.send(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &args));
         assert_eq!(shard.held_reads.len(), 1, "the half message is no longer in memory");
@@ -494,7 +487,6 @@ fn a_failed_or_stopping_shard_rejects_commits() {
         } else {
             shard.handle(Input::Stop);
         }
-        shard.hold_reads = false;
         let writes = shard.writes.len();
         shard.finish_reads();
         let expected = if fails { Status::ShardFailed } else { Status::NotReady };
@@ -531,8 +523,7 @@ fn a_half_message_is_acknowledged_only_when_durable_in_every_flush_mode() {
     shard.handle(Input::TurnEnd);
     run_for(&mut shard, 20_000);
     assert!(shard.take_response(sent).is_none());
-    shard.hold_writes = false;
-    shard.finish_writes();
+    shard.resume_writes();
     let response = shard.take_response(sent).expect("answered");
     let table = response.read::<ProduceAnswer>();
     assert_eq!((table.base_offset(), table.status()), (NO_OFFSET, SendStatus::SendOk));
@@ -549,10 +540,7 @@ fn a_transaction_is_listed_and_checked_back_only_when_durable() {
     run_for(&mut shard, 7_000);
     assert_eq!(list_open(&mut shard, 10), []);
     assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
-    shard.hold_writes = false;
-    for write in std::mem::take(&mut shard.held_writes) {
-        shard.handle(Input::Written { write, result: Ok(()) });
-    }
+    shard.resume_writes();
     run_for(&mut shard, 2_000);
     assert_eq!(list_open(&mut shard, 10).len(), 1);
     assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 1);
@@ -568,12 +556,7 @@ fn a_transaction_of_another_shard_is_rejected_and_its_shard_named() {
     );
     let foreign = StoredId { shard: 1, position: 4160 }.to_number(2);
     let only = ListTransactionsArgs { only: foreign, ..Default::default() };
-    let end = EndTransactionArgs {
-        transaction: foreign,
-        outcome: Outcome::Committed,
-        message_id: None,
-        following: None,
-    };
+    let end = end_args(foreign, Outcome::Committed);
     let responses = [
         shard.call(Opcode::ListTransactions, &[], |fbb| ListTransactions::create(fbb, &only)),
         shard.call(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &end)),
@@ -670,15 +653,12 @@ fn a_surplus_queue_stays_open_for_its_open_transaction() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
     let body = numbered_body(7, 100);
     let spec = MessageSpec { body: &body, producer_group: Some("shop"), ..Default::default() };
-    shard.produce(topic, 1, &encode(topic, 1, &spec), 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    shard.store(topic, 1, &encode(topic, 1, &spec), 1);
     let args =
         TopicArgs { read_queues: 2, write_queues: 1, closes_from: 1, ..TopicArgs::default() };
     shard.upsert_topic(Opcode::AlterTopic, "orders", &args).assert_ok();
     shard.advance_in_steps(5, 1_000);
     let (open, _) = list_open(&mut shard, 10)[0];
     assert_eq!(resolve(&mut shard, open, Outcome::Committed), Ok((Outcome::Committed, 0)));
-    let fetched = shard.fetch(&[fetch_from(topic, 1, 0)], 0);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(body_numbers(&shard.take_response(fetched).unwrap().records), [7]);
+    assert_eq!(body_numbers(&shard.fetch_in_turn(topic, 1, 0).records), [7]);
 }

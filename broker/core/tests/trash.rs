@@ -1,8 +1,8 @@
 //! A peer's tombstone covers only data older than itself, and what it removes stays in the trash
 //! for a limited time.
 
-use crate::definitions::sync_definitions;
-use crate::harness::{MemoryFiles, START, TestShard, walk_segments};
+use crate::definitions::{query_definitions, sync_definitions, take_definition};
+use crate::harness::{MemoryFiles, START, TestShard, encode, walk_segments};
 use crate::pop::PopSpec;
 use crate::start_offsets::MultiShardBroker;
 use ringmq_core::discard::DiscardReason;
@@ -10,7 +10,7 @@ use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::offline::{TrashScan, WalkEvent};
 use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::admin::*;
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::consume::CommitEntry;
 use ringmq_schema::error::Status;
 use ringmq_schema::layout::TopicLayout;
@@ -61,15 +61,17 @@ fn define_topic(shard: &mut TestShard, opcode: Opcode, args: &TopicArgs<'_>) -> 
     shard.upsert_topic(opcode, "t", &args).topic().id()
 }
 
+fn retention(retention_ms: u64) -> TopicArgs<'static> {
+    TopicArgs { retention_ms, ..Default::default() }
+}
+
 fn create_topic(shard: &mut TestShard) -> u32 {
     define_topic(shard, Opcode::CreateTopic, &TopicArgs::default())
 }
 
 /// Reads the definition of a topic or group, if it exists.
 fn definition<T>(shard: &mut TestShard, name: &str, read: fn(Definition<'_>) -> T) -> Option<T> {
-    let page = shard.call(Opcode::QueryDefinitions, &[], |fbb| {
-        QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
-    });
+    let page = query_definitions(shard, 0);
     let mut all = page.read::<Definitions>().definitions()?.iter();
     let is_named = |it: &Definition<'_>| {
         it.topic().map(|topic| topic.name()).or(it.group().map(|group| group.name())) == Some(name)
@@ -101,18 +103,15 @@ impl PeerTombstone<'_> {
     }
 
     fn deliver_to(&self, shard: &mut TestShard) {
-        let response = shard.call(Opcode::TakeDefinitions, &[], |fbb| {
+        let response = take_definition(shard, |fbb| {
             let name = Some(fbb.create_string(self.name));
-            let args = DefinitionArgs {
+            DefinitionArgs {
                 deleted_topic: name.filter(|_| !self.is_group),
                 deleted_group: name.filter(|_| self.is_group),
                 life: self.incarnation,
                 changed: self.deletion_stamp,
                 ..Default::default()
-            };
-            let definition = Definition::create(fbb, &args);
-            let definitions = Some(fbb.create_vector(&[definition]));
-            Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
+            }
         });
         assert_eq!(response.status, Status::Ok);
         shard.advance(0);
@@ -136,7 +135,7 @@ fn move_queue_to_peer(shard: &mut TestShard, incarnation: u64, count: u32, queue
     let places = QueuePlaces::default().with_created_count(&"a".into(), count, 1);
     let places = places.with_created_count(&"b".into(), 0, 1);
     let places = places.with_place(&("a".into(), queue), &place);
-    shard.call(Opcode::TakeDefinitions, &[], |fbb| {
+    take_definition(shard, |fbb| {
         let args = TopicArgs {
             name: Some(fbb.create_string("t")),
             layout: Some(fbb.create_vector(&layout)),
@@ -146,11 +145,7 @@ fn move_queue_to_peer(shard: &mut TestShard, incarnation: u64, count: u32, queue
             ..Default::default()
         };
         let topic = Some(Topic::create(fbb, &args));
-        let args =
-            DefinitionArgs { topic, life: incarnation, changed: incarnation, ..Default::default() };
-        let definition = Definition::create(fbb, &args);
-        let definitions = Some(fbb.create_vector(&[definition]));
-        Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
+        DefinitionArgs { topic, life: incarnation, changed: incarnation, ..Default::default() }
     });
 }
 
@@ -230,7 +225,7 @@ fn a_tombstone_covers_only_older_messages() {
     send(&mut shard, topic, 25..50);
     for _ in 0..2 {
         sync_definitions(&mut peer, &mut shard);
-        (0..20).for_each(|_| shard.advance(0));
+        shard.advance_in_steps(20, 0);
         sync_definitions(&mut shard, &mut peer);
         assert_eq!(shard.read_queue(topic, 0, 0), Vec::from_iter(25..50));
         assert_eq!(
@@ -253,13 +248,7 @@ fn a_tombstone_covers_only_older_messages() {
 #[test]
 fn a_topic_survives_a_tombstone_with_a_newer_alter_delayed_message_or_half_message() {
     let uses: [fn(&mut TestShard, u32); 3] = [
-        |shard, _| {
-            _ = define_topic(
-                shard,
-                Opcode::AlterTopic,
-                &TopicArgs { retention_ms: 7, ..Default::default() },
-            )
-        },
+        |shard, _| _ = define_topic(shard, Opcode::AlterTopic, &retention(7)),
         |shard, topic| {
             _ = crate::timers::send_delayed(shard, topic, &[(1, shard.now.wall_ms + 900_000)], 100)
         },
@@ -288,8 +277,7 @@ fn a_topic_survives_a_tombstone_with_a_newer_alter_delayed_message_or_half_messa
 #[test]
 fn a_delayed_message_whose_delivery_lies_in_a_hole_is_not_in_the_trash() {
     let mut shard = open_shard();
-    let short = TopicArgs { retention_ms: 1_000, ..Default::default() };
-    let topic = define_topic(&mut shard, Opcode::CreateTopic, &short);
+    let topic = define_topic(&mut shard, Opcode::CreateTopic, &retention(1_000));
     let kept = shard.create_topic("kept", 1);
     let start = shard.now.wall_ms;
     let timers = [(1, 1_500), (2, 2_500), (3, 3_500), (4, 20_000)].map(|it| (it.0, start + it.1));
@@ -313,7 +301,6 @@ fn a_delayed_message_whose_delivery_lies_in_a_hole_is_not_in_the_trash() {
 
 #[test]
 fn a_recreated_topic_inherits_only_settings_altered_after_the_deletion() {
-    let retention = |retention_ms| TopicArgs { retention_ms, ..Default::default() };
     for (altered_ms, expected_ms) in [(None, 5_000), (Some(7_000), 7_000)] {
         let mut peer = open_shard();
         let mut stale = open_shard();
@@ -393,10 +380,8 @@ fn a_compacted_topic_with_newer_messages_is_a_conflict_that_never_expires() {
     let args = TopicArgs { latest_per_key: true, ..Default::default() };
     let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
     let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
-    let mut record = Vec::new();
     let spec = MessageSpec { body: &[0; 8], keys: &["k"], ..Default::default() };
-    RecordBuilder::new().append(&mut record, topic, 0, &spec).unwrap();
-    shard.produce(topic, 0, &record, 1, Flush::Sync);
+    shard.produce(topic, 0, &encode(topic, 0, &spec), 1, Flush::Sync);
     tombstone.deliver_to(&mut shard);
     shard.advance(2 * RETENTION_MS);
     assert_eq!(
@@ -462,8 +447,7 @@ fn a_shard_with_a_slow_disk_lists_a_departing_queue_once() {
         move_queue_to_peer(&mut broker.shards[0], incarnation, 2, queue);
         broker.advance(10);
     }
-    broker.shards[1].hold_writes = false;
-    broker.shards[1].finish_writes();
+    broker.shards[1].resume_writes();
     broker.advance(10);
     for shard in &broker.shards {
         assert_eq!(trashed_count(shard, DiscardReason::Conflict), 3);
@@ -512,7 +496,7 @@ fn a_conflict_outlasts_its_retention_and_a_full_disk() {
     shard.disk_capacity_bytes = shard.used_bytes() + 4 * SEGMENT_BYTES;
     let kept = shard.create_topic("kept", 1);
     crate::full_disk::fill_disk(&mut shard, kept);
-    (0..20).for_each(|_| shard.advance(1_000));
+    shard.advance_in_steps(20, 1_000);
     assert_eq!(trashed_count(&shard, DiscardReason::Conflict), 40);
     assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(0..40));
 }
@@ -636,11 +620,10 @@ fn every_removal_is_counted_and_all_but_retention_logged() {
 
 #[test]
 fn expired_messages_do_not_return_with_a_longer_retention_and_a_restart() {
-    let retention = |retention_ms| TopicArgs { retention_ms, ..Default::default() };
     let mut shard = open_shard();
     let topic = define_topic(&mut shard, Opcode::CreateTopic, &retention(1_000));
     send(&mut shard, topic, 0..15);
-    (0..3).for_each(|_| shard.advance(1_000));
+    shard.advance_in_steps(3, 1_000);
     let remaining = shard.read_queue(topic, 0, 0);
     assert!(remaining.len() < 15 && has_first_segment(&shard));
     define_topic(&mut shard, Opcode::AlterTopic, &retention(RETENTION_MS));
@@ -677,11 +660,7 @@ fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
     let mut shard = open_shard();
     create_topic(&mut shard);
     let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
-    define_topic(
-        &mut shard,
-        Opcode::AlterTopic,
-        &TopicArgs { retention_ms: 7, ..Default::default() },
-    );
+    define_topic(&mut shard, Opcode::AlterTopic, &retention(7));
     move_to_peer(&mut shard, tombstone.incarnation);
     tombstone.deliver_to(&mut shard);
     let found = definition(&mut shard.reopen(), "t", |it| {
@@ -741,7 +720,7 @@ fn messages_that_a_slow_clock_may_have_dated_before_a_deletion_are_a_conflict() 
         send(&mut shard, topic, 4..4 + u64::from(survives));
         shard = shard.reopen();
         tombstone.deliver_to(&mut shard);
-        (0..20).for_each(|_| shard.advance(0));
+        shard.advance_in_steps(20, 0);
         assert_eq!(trashed_count(&shard, reason), kept.end - kept.start);
         assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(kept));
     }

@@ -2,16 +2,14 @@
 
 use crate::harness::{MemoryFiles, TestShard, config};
 use crate::replicas::{
-    SLAVE_LINK, TestSlave, async_replication, fill, master_with, open_master, slave_config_for,
+    SLAVE_LINK, TestSlave, async_master, async_replication, fill, filled_master, slave_config_for,
 };
 use ringmq_core::{Input, ReplicationConfig, ShardConfig};
 
 /// A new master with the messages 0 to 299, its topic, and a slave that has just found that its log
 /// has diverged after message 199.
 fn diverged_slave(reaches_next_segment: bool) -> (TestShard, u32, TestSlave) {
-    let mut old = open_master();
-    let topic = old.create_topic("t", 1);
-    fill(&mut old, topic, 0, 10);
+    let (mut old, topic) = filled_master(10);
     let mut ahead = TestSlave::connected_to(&mut old);
     let mut behind = TestSlave::open_with(slave_config_for(2), MemoryFiles::default(), old.now);
     behind.connection = SLAVE_LINK + 1;
@@ -31,8 +29,7 @@ fn diverged_slave(reaches_next_segment: bool) -> (TestShard, u32, TestSlave) {
     }
     behind.handle(&mut old, Input::Stop);
     ahead.handle(&mut old, Input::MasterDisconnected);
-    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
-    let mut new = master_with(replication, behind.files, old.now);
+    let mut new = async_master(5002, behind.files, old.now);
     fill(&mut new, topic, 200, 5);
     ahead.connect(&mut new);
     assert!(ahead.wants_reopening, "{:?}", ahead.errors);

@@ -3,14 +3,12 @@
 
 use crate::harness::{TestShard, config};
 use crate::pop::{
-    PopSpec, ack, attempts, batch_with_message_groups, committed_offset, make_fifo, parse_popped,
-    produce, receipts, release,
+    PopSpec, ack, attempts, batch_with_message_groups, committed_offset, make_fifo, numbers,
+    parse_popped, pop_and_ack, produce, receipts, release, seeded_below,
 };
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::{Popped, Receipt};
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::tag_hash;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,17 +20,9 @@ fn filtered_pop(group: u32, topic: u32, sql: &'static str) -> PopSpec<'static> {
 }
 
 fn pop_and_ack_all(shard: &mut TestShard, request: PopSpec<'_>) -> Vec<u64> {
-    let mut all = Vec::new();
-    loop {
-        let popped = request.pop(shard);
-        if popped.is_empty() {
-            return all;
-        }
-        assert!(popped.iter().all(|(_, message)| message.attempt() == 1));
-        all.extend(popped.iter().map(|(number, _)| *number));
-        let statuses = ack(shard, request.group, &receipts(request.topic, &popped));
-        assert!(statuses.iter().all(|status| *status == Status::Ok));
-    }
+    let popped = pop_and_ack(shard, request);
+    assert!(popped.iter().all(|(_, message)| message.attempt() == 1));
+    numbers(&popped)
 }
 
 #[test]
@@ -83,8 +73,7 @@ fn a_long_polling_pop_gets_the_messages_that_another_filter_skips() {
     let wait = |sql| PopSpec { wait_ms: 40_000, ..filtered_pop(group, topic, sql) };
     for round in 0..10 {
         let odd = wait(ODD).send(&mut shard);
-        let even = wait(EVEN).send(&mut shard);
-        shard.handle(Input::TurnEnd);
+        let even = wait(EVEN).send_in_turn(&mut shard);
         produce(&mut shard, topic, 2 * round, 2);
         shard.advance(0);
         let got =
@@ -105,8 +94,8 @@ fn a_pop_waits_at_the_limit_of_unmatched_messages() {
         pop_and_ack_all(&mut shard, filtered_pop(group, topic, ODD)),
         (0..20).map(|n| 2 * n + 1).collect::<Vec<_>>()
     );
-    let waiting = PopSpec { wait_ms: 40_000, ..filtered_pop(group, topic, ODD) }.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting =
+        PopSpec { wait_ms: 40_000, ..filtered_pop(group, topic, ODD) }.send_in_turn(&mut shard);
     shard.advance(2_000);
     assert!(shard.take_response(waiting).is_none(), "20 even messages are left");
     let even = PopSpec { max: 1, ..filtered_pop(group, topic, EVEN) }.pop(&mut shard);
@@ -123,8 +112,7 @@ fn a_pop_waits_at_the_limit_of_unmatched_messages() {
 fn an_unmatched_message_does_not_block_its_message_group() {
     let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let messages: Vec<(u64, &str)> = (0..6).map(|number| (number, "a")).collect();
-    shard.produce(topic, 0, &batch_with_message_groups(topic, &messages), 6, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    shard.store(topic, 0, &batch_with_message_groups(topic, &messages), 6);
     make_fifo(&mut shard, "orders");
     // These messages have no tag: one filter matches all of them, the other none.
     let none = filtered_pop(group, topic, "TAGS = 'x'");
@@ -146,11 +134,7 @@ fn an_unmatched_message_does_not_block_its_message_group() {
 fn whatever_happens_each_filter_gets_its_messages_and_none_is_lost_or_held_twice() {
     const FILTERS: [(&str, u64); 3] = [(ODD, 1), (EVEN, 0), ("TAGS IN ('odd', 'x')", 1)];
     for seed in 0..60u64 {
-        let mut state = seed << 32;
-        let mut below = |end: u64| {
-            state += 1;
-            mix_bits(state) % end
-        };
+        let mut below = seeded_below(seed);
         let config = || ShardConfig { pop_unmatched: 30, ..config() };
         let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
         let mut sent = 0;
@@ -230,7 +214,7 @@ fn whatever_happens_each_filter_gets_its_messages_and_none_is_lost_or_held_twice
             ack(&mut shard, group, &receipts(topic, &popped)).into_iter().for_each(|status| {
                 assert_eq!(status, Status::Ok, "seed {seed}");
             });
-            let numbers: Vec<u64> = popped.iter().map(|(number, _)| *number).collect();
+            let numbers = numbers(&popped);
             check_popped(&shard, popped, Some(tag), &mut held, &acked);
             acked.extend(numbers);
         }

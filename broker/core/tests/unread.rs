@@ -1,17 +1,15 @@
 //! promise: keeps-unread. The default retention spares what a group has not finished, until space
 //! runs low. Every unread message that expires is counted and reported.
 
+use crate::acls::{administrator, change_user};
 use crate::harness::{TestShard, XorShiftRng, tiny_segments};
 use crate::lag::commit;
 use crate::pop::{PopSpec, ack, receipts};
-use ringmq_access::{User, UserLimits, scram::ScramKeys};
+use ringmq_access::{User, UserLimits};
 use ringmq_core::{HostStats, ShardConfig};
-use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::admin::{
     CreateGroup, CreateGroupArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesArgs, TopicArgs,
 };
-use ringmq_schema::consume::{CommitEntry, ResetOffsets, ResetOffsetsArgs};
-use ringmq_schema::error::Status;
 use ringmq_schema::names::TRACE_TOPIC;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
@@ -27,7 +25,7 @@ fn config() -> ShardConfig {
 /// Lets time pass, and then a few rounds of retention and of the lag's computation.
 pub(crate) fn pass(shard: &mut TestShard, ms: u64) {
     shard.advance(ms);
-    (0..8).for_each(|_| shard.advance(500));
+    shard.advance_in_steps(8, 500);
 }
 
 pub(crate) fn set_free_space(shard: &mut TestShard, disk_free: u64) {
@@ -137,11 +135,7 @@ fn a_topic_keeps_its_messages_for_its_first_group_although_somebody_looks_at_the
 fn a_reset_makes_a_topic_wait_for_a_group_that_has_had_no_consumer() {
     let (mut shard, topic, billing) = with_backlog(config(), TopicArgs::default());
     let group = shard.create_group("audit");
-    let response = shard.call(Opcode::ResetOffsets, &[], |fbb| {
-        let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 0, 0, 0, 0)]));
-        ResetOffsets::create(fbb, &ResetOffsetsArgs { group, entries })
-    });
-    assert_eq!(response.status, Status::Ok);
+    shard.reset_offset(group, topic, 0);
     commit(&mut shard, billing, topic, 100, 0);
     pass(&mut shard, 0);
     pass(&mut shard, 4 * DAY_MS);
@@ -192,7 +186,7 @@ fn a_low_disk_is_announced_for_a_topic_without_a_group_and_its_loss_is_counted()
     pass(&mut shard, DAY_MS);
     assert_eq!(reported(&shard), Some((Some(0), 0)));
     set_free_space(&mut shard, 2 * RESERVE - 1);
-    (0..2).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(2, 1000);
     set_free_space(&mut shard, 3 * RESERVE);
     pass(&mut shard, 0);
     let first = first_offset(&mut shard, topic);
@@ -238,7 +232,7 @@ fn a_low_disk_is_announced_and_takes_only_the_oldest_unread_messages() {
     pass(&mut shard, 0);
     assert_eq!(report(&shard), Some((Some(0), 0)));
     set_free_space(&mut shard, 2 * RESERVE - 1);
-    (0..2).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(2, 1000);
     set_free_space(&mut shard, 3 * RESERVE);
     pass(&mut shard, 0);
     let first = first_offset(&mut shard, topic);
@@ -254,20 +248,9 @@ fn a_quota_is_announced_at_60_percent_and_takes_the_oldest_unread_messages_at_75
     // A record takes a few percent more than its body.
     let stored_bytes = (100 - held_from) * 3_600;
     let mut use_quota = |percent: u64, creates| {
-        let user = User {
-            is_administrator: true,
-            limits: UserLimits { stored_bytes: stored_bytes * 100 / percent, ..Default::default() },
-            ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
-        };
-        let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
-            let user = Some(user.write(fbb, true));
-            let named = Some(ringmq_schema::field_ids::user::ALL.0);
-            ChangeAccess::create(
-                fbb,
-                &ChangeAccessArgs { user, creates, named, ..Default::default() },
-            )
-        });
-        assert_eq!(response.status, Status::Ok);
+        let limits =
+            UserLimits { stored_bytes: stored_bytes * 100 / percent, ..Default::default() };
+        change_user(&mut shard, &User { limits, ..administrator("ann") }, creates);
         (0..3).for_each(|_| pass(&mut shard, 0));
         (first_offset(&mut shard, topic), report(&shard))
     };

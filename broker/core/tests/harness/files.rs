@@ -150,13 +150,23 @@ impl MemoryFiles {
     }
 }
 
-/// Files that accept `changes_until_failure` changes, and then fail.
+/// Files that accept `changes_until_failure` changes and then fail, or whose indexes cannot
+/// be read.
 pub struct FailingFiles {
     pub files: MemoryFiles,
-    pub changes_until_failure: usize,
+    changes_until_failure: usize,
+    are_indexes_readable: bool,
 }
 
 impl FailingFiles {
+    pub fn after_changes(files: MemoryFiles, changes_until_failure: usize) -> FailingFiles {
+        FailingFiles { files, changes_until_failure, are_indexes_readable: true }
+    }
+
+    pub fn with_unreadable_indexes(files: MemoryFiles) -> FailingFiles {
+        FailingFiles { files, changes_until_failure: usize::MAX, are_indexes_readable: false }
+    }
+
     fn count_change(&mut self) -> Result<&mut MemoryFiles, DiskError> {
         let stopped = || DiskError { operation: "anything".into(), reason: "it stopped".into() };
         self.changes_until_failure =
@@ -182,6 +192,9 @@ impl LogFiles for FailingFiles {
         self.files.index_bytes(base)
     }
     fn read_index(&mut self, base: u64, at: u64, out: &mut [u8]) -> Result<(), DiskError> {
+        if !self.are_indexes_readable {
+            return Err(DiskError { operation: "read an index".into(), reason: "EIO".into() });
+        }
         self.files.read_index(base, at, out)
     }
     fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {

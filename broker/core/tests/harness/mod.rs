@@ -10,8 +10,9 @@ pub use requests::{FilterSpec, HeartbeatSpec, fetch_from, topic_args};
 use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, CorruptionEvent, DiskError, Input, MemberLeaveReason, NoReplicas, Now, Outbox,
-    SegmentFile, Shard, ShardConfig, StagingRingLayout, StandbyTables, StartupRepairReplicas,
+    Action, CorruptionEvent, DiskError, Input, LogFiles, MemberLeaveReason, NoReplicas, Now,
+    OpenError, Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StandbyTables,
+    StartupRepairReplicas,
 };
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
@@ -533,6 +534,12 @@ impl TestShard {
         }
     }
 
+    /// Completes the writes that were held back, and holds no more.
+    pub fn resume_writes(&mut self) {
+        self.hold_writes = false;
+        self.finish_writes();
+    }
+
     /// Completes the index writes that `hold_indexes` held back. They fail unless `succeeds`.
     pub fn finish_indexes(&mut self, succeeds: bool) {
         for op in std::mem::take(&mut self.held_indexes) {
@@ -556,7 +563,9 @@ impl TestShard {
         true
     }
 
+    /// Carries out the reads that were held back, and holds no more.
     pub fn finish_reads(&mut self) {
+        self.hold_reads = false;
         let reads = std::mem::take(&mut self.held_reads);
         self.resume_ops(reads);
     }
@@ -650,6 +659,15 @@ impl TestShard {
         let index = self.responses.iter().position(|a| a.correlation == correlation)?;
         Some(self.responses.remove(index))
     }
+}
+
+/// Opens a shard without carrying out its actions.
+pub fn try_open(
+    config: ShardConfig,
+    files: &mut dyn LogFiles,
+    now: Now,
+) -> Result<Shard, OpenError> {
+    Shard::open(config, Box::new(SimMemory), files, now, &mut Outbox::default())
 }
 
 /// What the offline tools report about these segments.

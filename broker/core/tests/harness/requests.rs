@@ -11,7 +11,7 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsets, CommitOffsetsArgs, Fetch, FetchAnswer, FetchArgs, FetchQueue,
     FetchedQueue, FilterKind, GroupHeartbeat, GroupHeartbeatArgs, MemberId, OwnedQueue,
-    Subscription, SubscriptionArgs, TagFilter, TagFilterArgs,
+    ResetOffsets, ResetOffsetsArgs, Subscription, SubscriptionArgs, TagFilter, TagFilterArgs,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::field_ids;
@@ -277,6 +277,14 @@ impl TestShard {
         })
     }
 
+    /// Resets a group's offset in the first queue of a topic.
+    pub fn reset_offset(&mut self, group: u32, topic: u32, offset: u64) {
+        self.call_ok(Opcode::ResetOffsets, |fbb| {
+            let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, offset, 0, 0, 0)]));
+            ResetOffsets::create(fbb, &ResetOffsetsArgs { group, entries })
+        });
+    }
+
     pub fn produce(
         &mut self,
         topic: u32,
@@ -310,6 +318,21 @@ impl TestShard {
     ) -> u64 {
         let run = build_batch(topic, queue, first, count, bytes);
         self.produce(topic, queue, &run, count as u32, flush)
+    }
+
+    /// Like [`TestShard::produce_numbered`], and ends the turn.
+    pub fn produce_in_turn(
+        &mut self,
+        topic: u32,
+        queue: u32,
+        first: u64,
+        count: u64,
+        bytes: usize,
+        flush: Flush,
+    ) -> u64 {
+        let sent = self.produce_numbered(topic, queue, first, count, bytes, flush);
+        self.handle(Input::TurnEnd);
+        sent
     }
 
     /// Sends a SYNC batch, whose response must come when the turn ends.

@@ -1,6 +1,6 @@
 //! Messages that cannot be read are reported as unreadable, never as missing.
 
-use super::fixture::{ALL_TIME, LookupFixture, START_MS, id, small_config};
+use super::fixture::{ALL_TIME, LookupFixture, START_MS, small_config};
 use crate::harness;
 use ringmq_schema::consume::OffsetAt;
 use ringmq_schema::error::Status;
@@ -18,7 +18,7 @@ fn a_corrupt_index_is_reported_as_unreadable() {
     // All messages with their positions. Some are in the segment whose index is corrupted.
     let mut stored = Vec::new();
     for sent in fixture.sent.clone() {
-        let response = fixture.get_by_id_or_position(Some(id(sent.number)), 0, 0, 0);
+        let response = fixture.find_by_id(sent.number, 0);
         let position = records(&response.records).next().unwrap().unwrap().header.position.get();
         stored.push((sent, position));
     }
@@ -33,13 +33,13 @@ fn a_corrupt_index_is_reported_as_unreadable() {
         fixture.evict_index_pages(&[lost]);
         // After the corruption was found, the index is rebuilt.
         for (sent, position) in stored.iter().step_by(3) {
-            let response = fixture.get_by_id_or_position(Some(id(sent.number)), 0, 0, 0);
+            let response = fixture.find_by_id(sent.number, 0);
             match response.status {
                 Status::Ok => assert_eq!(harness::body_numbers(&response.records), [sent.number]),
                 status => assert_eq!(status, Status::ReadFailed),
             }
             // A lookup by position needs no index, because the record describes itself.
-            assert_eq!(fixture.get_by_id_or_position(None, *position, 0, 0).status, Status::Ok);
+            assert_eq!(fixture.read_at_position(*position, 0).status, Status::Ok);
             let at = OffsetAt::new(sent.topic, sent.queue, sent.store_ms);
             let of_queue = stored.iter().map(|(sent, _)| sent);
             let first = of_queue
@@ -65,7 +65,7 @@ fn a_corrupt_index_is_reported_as_unreadable() {
 fn a_corrupt_record_is_reported_as_unreadable() {
     let mut fixture = LookupFixture::open(small_config());
     fixture.fill(300);
-    let response = fixture.get_by_id_or_position(Some(id(0)), 0, 0, 0);
+    let response = fixture.find_by_id(0, 0);
     let position = records(&response.records).next().unwrap().unwrap().header.position.get();
     for at in [4, 40, 64, 400] {
         let mut byte = [0];
@@ -74,14 +74,8 @@ fn a_corrupt_record_is_reported_as_unreadable() {
         let (found, unreadable) = fixture.find_all(fixture.topic, "key-0", ALL_TIME, 9);
         assert_eq!((found, unreadable), (vec![], 1), "{at}");
         if at < 128 {
-            assert_eq!(
-                fixture.get_by_id_or_position(Some(id(0)), 0, 0, 0).status,
-                Status::ReadFailed
-            );
-            assert_eq!(
-                fixture.get_by_id_or_position(None, position, 0, 0).status,
-                Status::ReadFailed
-            );
+            assert_eq!(fixture.find_by_id(0, 0).status, Status::ReadFailed);
+            assert_eq!(fixture.read_at_position(position, 0).status, Status::ReadFailed);
         }
         fixture.shard.files.write(position + at, &byte);
     }
@@ -89,8 +83,8 @@ fn a_corrupt_record_is_reported_as_unreadable() {
     let bases = fixture.index_bases();
     fixture.evict_index_pages(&bases);
     fixture.shard.failing_reads = true;
-    assert_eq!(fixture.get_by_id_or_position(Some(id(0)), 0, 0, 0).status, Status::ReadFailed);
-    assert_eq!(fixture.get_by_id_or_position(None, position, 0, 0).status, Status::ReadFailed);
+    assert_eq!(fixture.find_by_id(0, 0).status, Status::ReadFailed);
+    assert_eq!(fixture.read_at_position(position, 0).status, Status::ReadFailed);
     let at = OffsetAt::new(fixture.topic, 0, START_MS);
     assert_eq!(fixture.search_offsets(&[at])[0].1, Status::ReadFailed);
 }

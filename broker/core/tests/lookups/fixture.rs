@@ -161,6 +161,14 @@ impl LookupFixture {
         })
     }
 
+    pub(super) fn find_by_id(&mut self, number: u64, topic: u32) -> TestResponse {
+        self.get_by_id_or_position(Some(id(number)), 0, topic, 0)
+    }
+
+    pub(super) fn read_at_position(&mut self, position: u64, topic: u32) -> TestResponse {
+        self.get_by_id_or_position(None, position, topic, 0)
+    }
+
     pub(super) fn search_offsets(&mut self, queries: &[OffsetAt]) -> Vec<(u64, Status)> {
         let response = self.shard.call(Opcode::SearchOffsets, &[], |fbb| {
             let queues = Some(fbb.create_vector(queries));
@@ -204,7 +212,7 @@ impl LookupFixture {
 
     pub(super) fn check_id_lookups(&mut self) {
         for sent in self.sent.clone().into_iter().step_by(13) {
-            let response = self.get_by_id_or_position(Some(id(sent.number)), 0, sent.topic, 0);
+            let response = self.find_by_id(sent.number, sent.topic);
             assert_eq!(
                 (response.status, harness::body_numbers(&response.records)),
                 (Status::Ok, vec![sent.number])
@@ -216,28 +224,19 @@ impl LookupFixture {
             assert_eq!((header.queue.get(), header.offset.get()), (sent.queue, sent.offset));
             // The message is also found by its position alone, without its topic.
             let position = header.position.get();
-            let again = self.get_by_id_or_position(None, position, 0, 0);
+            let again = self.read_at_position(position, 0);
             assert_eq!((again.status, &again.records), (Status::Ok, &response.records));
             for position in [position + 8, position + 1, position - 8] {
-                assert_eq!(
-                    self.get_by_id_or_position(None, position, 0, 0).status,
-                    Status::NotFound
-                );
+                assert_eq!(self.read_at_position(position, 0).status, Status::NotFound);
             }
             let elsewhere = if sent.topic == self.topic { self.other_topic } else { self.topic };
-            assert_eq!(
-                self.get_by_id_or_position(None, position, elsewhere, 0).status,
-                Status::NotFound
-            );
-            assert_eq!(
-                self.get_by_id_or_position(Some(id(sent.number)), 0, elsewhere, 0).status,
-                Status::NotFound
-            );
+            assert_eq!(self.read_at_position(position, elsewhere).status, Status::NotFound);
+            assert_eq!(self.find_by_id(sent.number, elsewhere).status, Status::NotFound);
         }
-        assert_eq!(self.get_by_id_or_position(Some(id(1 << 40)), 0, 0, 0).status, Status::NotFound);
-        assert_eq!(self.get_by_id_or_position(None, u64::MAX, 0, 0).status, Status::NotFound);
-        assert_eq!(self.get_by_id_or_position(None, 1 << 30, 0, 0).status, Status::NotFound);
-        assert_eq!(self.get_by_id_or_position(None, 1 << 30, 999, 0).status, Status::UnknownTopic);
+        assert_eq!(self.find_by_id(1 << 40, 0).status, Status::NotFound);
+        assert_eq!(self.read_at_position(u64::MAX, 0).status, Status::NotFound);
+        assert_eq!(self.read_at_position(1 << 30, 0).status, Status::NotFound);
+        assert_eq!(self.read_at_position(1 << 30, 999).status, Status::UnknownTopic);
     }
 
     pub(super) fn check_offset_lookups_by_time(&mut self) {

@@ -4,10 +4,10 @@
 mod corruption;
 mod fixture;
 
-use crate::harness::{body_numbers, numbered_body};
+use crate::harness::{body_numbers, encode, numbered_body};
 use fixture::{ALL_TIME, LookupFixture, QUEUES, id, small_config};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::consume::{FindMessages, FindMessagesArgs, GetMessageAnswer, OffsetAt};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -131,7 +131,6 @@ fn a_request_examines_a_limited_number_of_segments_and_says_where_to_continue() 
 #[test]
 fn large_messages_are_found_and_a_response_has_a_size_limit() {
     let mut fixture = LookupFixture::open(ShardConfig { segment_bytes: 4 << 20, ..small_config() });
-    let mut builder = RecordBuilder::new();
     for n in 0..6u64 {
         let body = numbered_body(n, 700_000);
         let spec = MessageSpec {
@@ -140,9 +139,7 @@ fn large_messages_are_found_and_a_response_has_a_size_limit() {
             message_id: id(n),
             ..MessageSpec::default()
         };
-        let mut run = Vec::new();
-        builder.append(&mut run, fixture.topic, 0, &spec).unwrap();
-        fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
+        fixture.shard.produce(fixture.topic, 0, &encode(fixture.topic, 0, &spec), 1, Flush::Sync);
         fixture.shard.handle(Input::TurnEnd);
     }
     let response = fixture.find_by_key(fixture.topic, "long", ALL_TIME, 64, 0);
@@ -156,27 +153,25 @@ fn what_consumers_cannot_see_is_not_found() {
     let mut fixture = LookupFixture::open(small_config());
     fixture.fill(10);
     fixture.shard.hold_writes = true;
-    let mut run = Vec::new();
     let spec = MessageSpec { keys: &["early"], message_id: id(500), ..MessageSpec::default() };
-    RecordBuilder::new().append(&mut run, fixture.topic, 0, &spec).unwrap();
-    fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
+    fixture.shard.produce(fixture.topic, 0, &encode(fixture.topic, 0, &spec), 1, Flush::Sync);
     fixture.shard.handle(Input::TurnEnd);
     assert_eq!(fixture.find_all(fixture.topic, "early", ALL_TIME, 9).0, []);
-    assert_eq!(fixture.get_by_id_or_position(Some(id(500)), 0, 0, 0).status, Status::NotFound);
+    assert_eq!(fixture.find_by_id(500, 0).status, Status::NotFound);
     fixture.shard.finish_writes();
     assert!(!fixture.find_by_key(fixture.topic, "early", ALL_TIME, 9, 0).records.is_empty());
-    assert_eq!(fixture.get_by_id_or_position(Some(id(500)), 0, 0, 0).status, Status::Ok);
+    assert_eq!(fixture.find_by_id(500, 0).status, Status::Ok);
     // A deleted topic's messages are gone, in memory and on disk.
     fixture.shard.hold_writes = false;
     fixture.fill(150);
     fixture.shard.delete_topic("orders");
-    assert_eq!(fixture.get_by_id_or_position(Some(id(0)), 0, 0, 0).status, Status::NotFound);
+    assert_eq!(fixture.find_by_id(0, 0).status, Status::NotFound);
     assert_eq!(
         fixture.find_by_key(fixture.topic, "hot", ALL_TIME, 9, 0).status,
         Status::UnknownTopic
     );
     let other = fixture.sent.iter().find(|sent| sent.topic == fixture.other_topic).unwrap().number;
-    assert_eq!(fixture.get_by_id_or_position(Some(id(other)), 0, 0, 0).status, Status::Ok);
+    assert_eq!(fixture.find_by_id(other, 0).status, Status::Ok);
 }
 
 /// Messages expire by whole segments. Messages below a queue's first offset cannot be found in any
@@ -195,18 +190,13 @@ fn what_has_expired_is_not_found() {
             .flat_map(|topic| (0..QUEUES).map(move |queue| (topic, queue)))
             .collect();
         let at = |ms| queues.iter().map(move |(t, q)| OffsetAt::new(*t, *q, ms));
-        let first: Vec<u64> = fixture
-            .search_offsets(&at(-1).collect::<Vec<_>>())
-            .into_iter()
-            .map(|(offset, _)| offset)
-            .collect();
+        let mut offsets_at = |ms| {
+            let found = fixture.search_offsets(&Vec::from_iter(at(ms)));
+            Vec::from_iter(found.into_iter().map(|(offset, _)| offset))
+        };
+        let first = offsets_at(-1);
         // For an earlier time, the result is the first offset that is left.
-        let early: Vec<u64> = fixture
-            .search_offsets(&at(1).collect::<Vec<_>>())
-            .into_iter()
-            .map(|(offset, _)| offset)
-            .collect();
-        assert_eq!(early, first);
+        assert_eq!(offsets_at(1), first);
         (expired, left) = (0, 0);
         for sent in fixture.sent.clone().into_iter().step_by(3) {
             let queue = queues.iter().position(|q| *q == (sent.topic, sent.queue)).unwrap();
@@ -214,7 +204,7 @@ fn what_has_expired_is_not_found() {
             let key = sent.keys[0].clone();
             let (found, unreadable) = fixture.find_all(sent.topic, &key, ALL_TIME, 9);
             assert_eq!((found.contains(&sent.number), unreadable), (is_there, 0));
-            let status = fixture.get_by_id_or_position(Some(id(sent.number)), 0, 0, 0).status;
+            let status = fixture.find_by_id(sent.number, 0).status;
             assert_eq!(status, if is_there { Status::Ok } else { Status::NotFound });
             *if is_there { &mut left } else { &mut expired } += 1;
         }
@@ -244,7 +234,6 @@ fn lookups_have_a_limit_and_end_with_their_connection() {
         fixture.search_offsets(&[OffsetAt::new(fixture.topic, 0, i64::MAX - 1)])[0].1,
         Status::Ok
     );
-    fixture.shard.hold_reads = false;
     fixture.shard.finish_reads();
     for correlation in waiting {
         assert_eq!(body_numbers(&fixture.shard.take_response(correlation).unwrap().records), [0]);
@@ -255,7 +244,6 @@ fn lookups_have_a_limit_and_end_with_their_connection() {
     let stopped = send_find(&mut fixture);
     fixture.shard.handle(Input::Stop);
     assert_eq!(fixture.shard.take_response(stopped).unwrap().status, Status::NotReady);
-    fixture.shard.hold_reads = false;
     fixture.shard.finish_reads();
     assert!(
         fixture.shard.take_response(gone).is_none()

@@ -1,16 +1,14 @@
 //! Pops with `sticky_property`: messages with one value of a property stay with one connection.
 
 use super::{
-    PopSpec, ack, attempts, change_invisible, committed_offset, make_fifo, parse_popped, pass_time,
-    receipts, release,
+    PopSpec, ack, attempts, change_invisible, committed_offset, make_fifo, numbers, parse_popped,
+    pass_time, receipts, release, seeded_below,
 };
 use crate::harness::{TestShard, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::Popped;
-use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
 
 type PoppedBatch = Vec<(u64, Popped)>;
@@ -46,8 +44,7 @@ impl StickyPropertyPopFixture {
             builder.append(&mut run, self.topic, 0, &spec).unwrap();
             self.property_value_by_message.push(value);
         }
-        self.shard.produce(self.topic, 0, &run, values.len() as u32, Flush::Sync);
-        self.shard.handle(Input::TurnEnd);
+        self.shard.store(self.topic, 0, &run, values.len() as u32);
     }
 
     fn sticky_pop_spec(&mut self, connection: u64, max: u32) -> PopSpec<'static> {
@@ -60,10 +57,8 @@ impl StickyPropertyPopFixture {
     }
 
     fn long_poll(&mut self, connection: u64) -> u64 {
-        let sent = PopSpec { wait_ms: 60_000, ..self.sticky_pop_spec(connection, 32) }
-            .send(&mut self.shard);
-        self.shard.handle(Input::TurnEnd);
-        sent
+        PopSpec { wait_ms: 60_000, ..self.sticky_pop_spec(connection, 32) }
+            .send_in_turn(&mut self.shard)
     }
 
     fn poll_result(&mut self, sent: u64) -> Option<PoppedBatch> {
@@ -80,10 +75,6 @@ impl StickyPropertyPopFixture {
         let statuses = release(&mut self.shard, self.group, &receipts(self.topic, got));
         assert!(statuses.iter().all(|status| *status == Status::Ok));
     }
-}
-
-fn numbers(got: &PoppedBatch) -> Vec<u64> {
-    got.iter().map(|(number, _)| *number).collect()
 }
 
 #[test]
@@ -184,11 +175,7 @@ fn above_the_limit_the_least_recently_used_binding_ends() {
 fn whatever_happens_a_value_is_with_one_connection_and_in_order() {
     const FILTERS: [Option<&str>; 4] = [None, None, Some("TAGS = 'odd'"), Some("TAGS = 'even'")];
     for seed in 0..200u64 {
-        let mut state = seed << 32;
-        let mut below = |end: u64| {
-            state += 1;
-            mix_bits(state) % end
-        };
+        let mut below = seeded_below(seed);
         let has_filters = seed % 2 == 1;
         let config = || ShardConfig { pop_bindings: [2, 100][seed as usize / 2 % 2], ..config() };
         let mut queue = StickyPropertyPopFixture::new(config());

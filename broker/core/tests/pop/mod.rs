@@ -10,11 +10,13 @@ mod unacknowledged;
 mod waiting;
 
 use crate::harness::{TestResponse, TestShard, body_numbers, topic_args};
+use ringmq_core::Input;
 use ringmq_schema::admin::{MessageType, TopicArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{QueryOffsets, QueryOffsetsAnswer, QueryOffsetsArgs, QueueRef};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::{
     Ack, AckAnswer, AckArgs, ChangeInvisible, ChangeInvisibleAnswer, ChangeInvisibleArgs, Changed,
     Pop, PopAnswer, PopArgs, Popped, Receipt,
@@ -86,10 +88,45 @@ impl PopSpec<'_> {
         })
     }
 
+    /// Sends the pop, and ends the turn.
+    pub(crate) fn send_in_turn(self, shard: &mut TestShard) -> u64 {
+        let sent = self.send(shard);
+        shard.handle(Input::TurnEnd);
+        sent
+    }
+
     pub(crate) fn pop(self, shard: &mut TestShard) -> Vec<(u64, Popped)> {
         let sent = self.send(shard);
         let response = shard.response_after_turn(sent);
         parse_popped(&response)
+    }
+}
+
+/// Pops and acknowledges until nothing is left.
+pub(crate) fn pop_and_ack(shard: &mut TestShard, spec: PopSpec<'_>) -> Vec<(u64, Popped)> {
+    let mut all = Vec::new();
+    loop {
+        let popped = spec.pop(shard);
+        if popped.is_empty() {
+            return all;
+        }
+        assert!(popped.len() <= spec.max as usize);
+        let statuses = ack(shard, spec.group, &receipts(spec.topic, &popped));
+        assert!(statuses.iter().all(|status| *status == Status::Ok));
+        all.extend(popped);
+    }
+}
+
+pub(crate) fn numbers(popped: &[(u64, Popped)]) -> Vec<u64> {
+    popped.iter().map(|(number, _)| *number).collect()
+}
+
+/// Returns a generator of numbers below a limit.
+pub(crate) fn seeded_below(seed: u64) -> impl FnMut(u64) -> u64 {
+    let mut state = seed << 32;
+    move |limit| {
+        state += 1;
+        mix_bits(state) % limit
     }
 }
 

@@ -1,10 +1,9 @@
 //! Random pops, acknowledgements and restarts, compared with an oracle.
 
-use super::{PopSpec, ack, change_invisible, produce, receipts};
+use super::{PopSpec, ack, change_invisible, produce, receipts, seeded_below};
 use crate::harness::{TestShard, config};
 use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::{Popped, Receipt};
 use std::collections::BTreeMap;
 
@@ -47,11 +46,7 @@ fn whatever_happens_no_message_is_lost_or_held_by_two_consumers() {
             tail_cache_bytes: 64 << 10,
             ..config()
         };
-        let mut state = seed << 32;
-        let mut below = |end: u64| {
-            state += 1;
-            mix_bits(state) % end
-        };
+        let mut below = seeded_below(seed);
         let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
         let mut oracle = PopOracle::default();
         let mut sent = 0;

@@ -5,7 +5,6 @@ use super::{
     parse_popped, produce, receipts, release,
 };
 use crate::harness::{TestShard, config};
-use ringmq_core::Input;
 use ringmq_schema::error::Status;
 use ringmq_schema::pop::Receipt;
 
@@ -105,8 +104,7 @@ fn an_uncounted_release_cannot_have_a_delay() {
     assert_eq!(rejected.status, Status::BadRequest);
     // A waiting pop gets a released message at once.
     let spec = PopSpec { wait_ms: 40_000, ..PopSpec::new(group, topic) };
-    let waiting = spec.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = spec.send_in_turn(&mut shard);
     assert!(shard.take_response(waiting).is_none());
     assert_eq!(release(&mut shard, group, &held), [Status::Ok]);
     shard.advance(0);

@@ -2,11 +2,11 @@
 
 use super::{
     FROM_FIRST, FROM_LAST, PopSpec, ack, attempts, batch_with_message_groups, committed_offset,
-    make_fifo, parse_popped, pass_time, produce, receipts,
+    make_fifo, numbers, parse_popped, pass_time, pop_and_ack, produce, receipts,
 };
-use crate::harness::{TestShard, build_batch, config};
-use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{CommitEntry, ResetOffsets, ResetOffsetsArgs};
+use crate::harness::{TestShard, config};
+use ringmq_core::ShardConfig;
+use ringmq_schema::consume::CommitEntry;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs};
@@ -28,10 +28,7 @@ fn a_group_begins_at_the_requested_start_and_follows_a_reset() {
     let tail = spec.pop(&mut shard);
     assert_eq!(attempts(&tail), [(3, 1)]);
     assert_eq!(PopSpec::new(early, topic).pop(&mut shard).len(), 4);
-    shard.call_ok(Opcode::ResetOffsets, |fbb| {
-        let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 2, 0, 0, 0)]));
-        ResetOffsets::create(fbb, &ResetOffsetsArgs { group: late, entries })
-    });
+    shard.reset_offset(late, topic, 2);
     assert_eq!(ack(&mut shard, late, &receipts(topic, &tail)), [Status::BadReceipt]);
     assert_eq!(attempts(&spec.pop(&mut shard)), [(2, 1), (3, 1)]);
 }
@@ -62,16 +59,7 @@ fn messages_that_a_filter_skips_count_as_consumed() {
     produce(&mut shard, topic, 0, 100);
     let odd = [tag_hash("odd")];
     let spec = PopSpec { tags: &odd, ..PopSpec::new(group, topic) };
-    let mut seen = Vec::new();
-    loop {
-        let popped = spec.pop(&mut shard);
-        if popped.is_empty() {
-            break;
-        }
-        assert!(popped.len() <= 32);
-        seen.extend(popped.iter().map(|(number, _)| *number));
-        ack(&mut shard, group, &receipts(topic, &popped));
-    }
+    let seen = numbers(&pop_and_ack(&mut shard, spec));
     assert_eq!(seen, (0..100).filter(|n| n % 2 == 1).collect::<Vec<u64>>());
     assert_eq!(committed_offset(&mut shard, group, topic), 100);
 }
@@ -86,8 +74,7 @@ fn a_group_that_acknowledges_nothing_gets_no_more_than_its_bound() {
     let first = spec.pop(&mut shard);
     let second = spec.pop(&mut shard);
     assert_eq!((first.len(), second.len()), (32, 18));
-    let waiting = PopSpec { wait_ms: 1_000, ..spec }.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = PopSpec { wait_ms: 1_000, ..spec }.send_in_turn(&mut shard);
     assert!(shard.take_response(waiting).is_none());
     ack(&mut shard, group, &receipts(topic, &first[..3]));
     assert_eq!(parse_popped(&shard.take_response(waiting).expect("there is room")).len(), 3);
@@ -100,8 +87,7 @@ fn a_message_group_continues_only_after_its_last_message_is_acknowledged() {
     let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let messages = [(0, "a"), (1, "a"), (2, "b"), (3, ""), (4, "b"), (5, ""), (6, "a"), (7, "c")];
     let run = batch_with_message_groups(topic, &messages);
-    shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
-    shard.handle(Input::TurnEnd);
+    shard.store(topic, 0, &run, messages.len() as u32);
     // Messages without a message group are rejected from here on. Those that are already stored are
     // delivered in the order of the queue.
     make_fifo(&mut shard, "orders");
@@ -115,8 +101,7 @@ fn a_message_group_continues_only_after_its_last_message_is_acknowledged() {
     assert!(spec.pop(&mut shard).is_empty());
     // After a restart the shard still knows which messages wait for which.
     let mut shard = TestShard::open(config(), shard.files.deep_copy());
-    let waiting = PopSpec { wait_ms: 20_000, ..spec }.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = PopSpec { wait_ms: 20_000, ..spec }.send_in_turn(&mut shard);
     assert!(shard.take_response(waiting).is_none());
     ack(&mut shard, group, &receipts(topic, &first[..1]));
     let second = parse_popped(&shard.take_response(waiting).expect("the next message of group a"));
@@ -142,21 +127,11 @@ fn messages_that_are_on_disk_only_are_popped_too() {
     let group = shard.create_group("billing");
     for n in 0..300u64 {
         let queue = (n % 2) as u32;
-        shard.produce_numbered(topic, queue, n * 10, 10, 1000, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, queue, n * 10, 10, 1000, Flush::Sync);
     }
     shard.responses.clear();
     let mut shard = TestShard::open(config(), shard.files.deep_copy());
-    let mut seen = Vec::new();
-    let spec = PopSpec::new(group, topic);
-    for _ in 0..300 {
-        let popped = spec.pop(&mut shard);
-        if popped.is_empty() {
-            break;
-        }
-        seen.extend(popped.iter().map(|(number, _)| *number));
-        assert!(ack(&mut shard, group, &receipts(topic, &popped)).iter().all(|s| *s == Status::Ok));
-    }
+    let mut seen = numbers(&pop_and_ack(&mut shard, PopSpec::new(group, topic)));
     seen.sort_unstable();
     assert_eq!(seen, (0..3000).collect::<Vec<u64>>());
     assert!(shard.reads > 0 && shard.index_reads > 0);
@@ -167,9 +142,7 @@ fn an_unreadable_message_is_reported_and_does_not_stop_another_queue() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
     let group = shard.create_group("billing");
     for queue in 0..2 {
-        let run = build_batch(topic, queue, u64::from(queue), 1, 300_000);
-        shard.produce(topic, queue, &run, 1, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, queue, u64::from(queue), 1, 300_000, Flush::Sync);
     }
     let mut shard = TestShard::open(config(), shard.files.deep_copy());
     shard.unreadable.push(0..200_000);

@@ -115,8 +115,7 @@ fn a_deleted_topic_takes_its_popped_messages_with_it() {
     produce(&mut shard, topic, 0, 5);
     let spec = PopSpec::new(group, topic);
     let popped = spec.pop(&mut shard);
-    let waiting = PopSpec { wait_ms: 5_000, ..spec }.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = PopSpec { wait_ms: 5_000, ..spec }.send_in_turn(&mut shard);
     shard.delete_topic("orders");
     shard.handle(Input::Tick);
     assert_eq!(shard.take_response(waiting).expect("told").status, Status::UnknownTopic);

@@ -10,14 +10,12 @@ use ringmq_schema::produce::Flush;
 fn a_waiting_pop_gets_new_and_redelivered_messages() {
     let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let request = PopSpec { wait_ms: 40_000, invisible_ms: 10_000, ..PopSpec::new(group, topic) };
-    let waiting = request.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = request.send_in_turn(&mut shard);
     assert!(shard.take_response(waiting).is_none());
     produce(&mut shard, topic, 7, 1);
     let first = parse_popped(&shard.take_response(waiting).expect("the message came"));
     assert_eq!(attempts(&first), [(7, 1)]);
-    let waiting = request.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = request.send_in_turn(&mut shard);
     shard.advance(9_999);
     assert!(shard.take_response(waiting).is_none());
     let due = shard.core.next_wake().unwrap();
@@ -27,8 +25,7 @@ fn a_waiting_pop_gets_new_and_redelivered_messages() {
         attempts(&parse_popped(&shard.take_response(waiting).expect("it was redelivered"))),
         [(7, 2)]
     );
-    let waiting = request.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let waiting = request.send_in_turn(&mut shard);
     shard.handle(Input::ConnectionClosed { connection: 9 });
     shard.advance(10_001);
     assert!(shard.take_response(waiting).is_none());
@@ -41,8 +38,7 @@ fn nothing_is_delivered_before_its_pop_record_is_written() {
     let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 1);
     shard.hold_writes = true;
-    let sent = PopSpec::new(group, topic).send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let sent = PopSpec::new(group, topic).send_in_turn(&mut shard);
     assert!(shard.take_response(sent).is_none());
     shard.finish_writes();
     assert_eq!(parse_popped(&shard.take_response(sent).unwrap()).len(), 1);
@@ -54,8 +50,7 @@ fn a_waiting_pop_gets_a_message_with_the_write_that_stores_it() {
     let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let request = PopSpec { wait_ms: 40_000, max: 3, ..PopSpec::new(group, topic) };
     let waiting = request.send(&mut shard);
-    let second = request.send(&mut shard);
-    shard.handle(Input::TurnEnd);
+    let second = request.send_in_turn(&mut shard);
     shard.hold_writes = true;
     for (flush, first, unacked) in [(Flush::Sync, 0, 0), (Flush::Async, 5, 2)] {
         shard.writes.clear();
@@ -63,8 +58,7 @@ fn a_waiting_pop_gets_a_message_with_the_write_that_stores_it() {
             Flush::Sync => (waiting, second),
             _ => (request.send(&mut shard), request.send(&mut shard)),
         };
-        let sent = shard.produce_numbered(topic, 0, first, 5, 100, flush);
-        shard.handle(Input::TurnEnd);
+        let sent = shard.produce_in_turn(topic, 0, first, 5, 100, flush);
         assert_eq!(
             shard.writes.len(),
             1,

@@ -21,9 +21,7 @@ fn expired_messages_between_kept_ones_become_holes() {
     }
     let (before, _) = read_all(&mut shard, short, 0);
     assert!(before.len() > 300);
-    for _ in 0..60 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(60, 1000);
     let metrics = shard.core.metrics();
     assert_eq!(metrics.segments_retired, 0, "the other topic has something in each");
     assert!(metrics.punched_bytes > 2 << 20, "{}", metrics.punched_bytes);
@@ -55,9 +53,7 @@ fn expired_messages_after_kept_ones_become_holes() {
     let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     fill(&mut shard, kept, 0..30, 500);
     fill(&mut shard, short, 0..3000, 500);
-    for _ in 0..8 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(8, 1000);
     let metrics = shard.core.metrics();
     assert_eq!(metrics.segments_retired, 0, "the first is needed");
     let fraction = metrics.punched_bytes as f64 / metrics.appended as f64;
@@ -69,9 +65,7 @@ fn expired_messages_after_kept_ones_become_holes() {
         // Later messages free their space too, and the records about holes do not fill the log.
         let begin = shard.core.metrics().appended;
         fill(&mut shard, short, 3000..3600, 500);
-        for _ in 0..60 {
-            shard.advance(1000);
-        }
+        shard.advance_in_steps(60, 1000);
         let metrics = shard.core.metrics();
         let grown = metrics.appended - begin;
         assert!(grown < 3 << 20, "{grown}");
@@ -100,9 +94,7 @@ fn one_retained_message_per_mebibyte_does_not_pin_the_others() {
         fill(&mut shard, kept, n..n + 1, 100);
         fill(&mut shard, short, n * 30..n * 30 + 30, 30_000);
     }
-    for _ in 0..20 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(20, 1000);
     let metrics = shard.core.metrics();
     assert_eq!(metrics.segments_retired, 0);
     let fraction = metrics.punched_bytes as f64 / metrics.appended as f64;
@@ -128,9 +120,7 @@ fn a_segment_that_expired_keeps_one_block_while_an_earlier_one_is_needed() {
     let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     fill(&mut shard, kept, 0..1, 100);
     fill(&mut shard, short, 0..100, 200_000);
-    for _ in 0..40 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(40, 1000);
     let metrics = shard.core.metrics();
     assert_eq!(metrics.segments_retired, 0);
     let left = shard.used_bytes() as f64 / metrics.appended as f64;
@@ -169,9 +159,7 @@ fn an_index_becomes_smaller_with_its_segment() {
     shard.finish_indexes(true);
     let response = shard.take_response(sent).expect("answered");
     assert_eq!((response.status, body_numbers(&response.records).len()), (Status::Ok, 10));
-    for _ in 0..20 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(20, 1000);
     let after = bytes(&shard);
     assert!(after < before / 2, "{before} bytes, then {after}");
     assert_eq!(shard.core.metrics().indexes_rebuilt, 0);
@@ -215,9 +203,7 @@ fn a_hole_that_was_not_punched_is_punched_after_the_next_start() {
     assert!(zeros(&files) < expected / 2);
     let mut shard = TestShard::open(config, files);
     fill(&mut shard, short, 3000..3600, 500);
-    for _ in 0..8 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(8, 1000);
     assert!(zeros(&shard.files) >= expected);
     assert_all_readable(&mut shard, kept, 30);
 }

@@ -7,7 +7,7 @@ mod retention;
 mod sealing;
 mod stale_indexes;
 
-use crate::harness::{MemoryFiles, TestShard, build_batch, fetch_from, small_segments};
+use crate::harness::{MemoryFiles, TestShard, fetch_from, small_segments};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -45,8 +45,7 @@ fn fill_batched(
         let mut sent = Vec::new();
         for n in batch {
             let queue = (n % u64::from(QUEUES)) as u32;
-            let body = build_batch(topic, queue, *n, 1, bytes);
-            sent.push(shard.produce(topic, queue, &body, 1, Flush::Sync));
+            sent.push(shard.produce_numbered(topic, queue, *n, 1, bytes, Flush::Sync));
         }
         shard.handle(Input::TurnEnd);
         for sent in sent {

@@ -4,14 +4,14 @@ use super::{QUEUES, assert_all_readable, config, fill, read_all, stop_cleanly};
 use crate::harness::TestShard;
 use ringmq_core::ShardConfig;
 
+const DAY_MS: i64 = 86_400_000;
+
 #[test]
 fn expired_segments_are_retired_and_the_log_opens_without_them() {
     let config = ShardConfig { retention_ms: 400, ..config() };
     let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..6000, 500);
-    for _ in 0..10 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(10, 1000);
     let metrics = shard.core.metrics();
     assert!(metrics.segments_retired > 10, "{}", metrics.segments_retired);
     assert!(metrics.expired_messages > 1000, "{}", metrics.expired_messages);
@@ -42,20 +42,18 @@ fn an_idle_shard_deletes_expired_segments() {
     let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..3000, 500);
     let before = shard.files.0.borrow().len();
-    for _ in 0..300 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(300, 1000);
     let after = shard.files.0.borrow().len();
     assert!(before > 14 && after <= 6, "{before} segments, then {after}");
-    for _ in 0..300 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(300, 1000);
     assert!(shard.files.0.borrow().len() <= 6, "and there are no more later");
     let end = shard.core.metrics().appended;
-    for _ in 0..600 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(600, 1000);
     assert_eq!(shard.core.metrics().appended, end);
+}
+
+fn idle(shard: &mut TestShard, ms: u64) {
+    shard.advance_in_steps(ms.div_ceil(1000), 1000);
 }
 
 /// Moves the wall clock by `ms`, but not the monotonic clock.
@@ -65,13 +63,10 @@ fn jump_clock(shard: &mut TestShard, ms: i64) {
 
 #[test]
 fn a_wall_clock_jump_deletes_nothing() {
-    const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
-    let idle =
-        |shard: &mut TestShard, ms: u64| (0..ms).step_by(1000).for_each(|_| shard.advance(1000));
     jump_clock(&mut shard, 4 * DAY_MS);
     idle(&mut shard, 6000);
     assert_eq!(shard.core.metrics().clock_ahead_ms, 4 * DAY_MS as u64);
@@ -102,7 +97,6 @@ fn a_wall_clock_jump_deletes_nothing() {
 /// Recovery must not trust the store time of a message that arrived while the clock was ahead.
 #[test]
 fn a_message_stored_during_a_clock_jump_deletes_nothing_after_a_restart() {
-    const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
@@ -110,22 +104,21 @@ fn a_message_stored_during_a_clock_jump_deletes_nothing_after_a_restart() {
     jump_clock(&mut shard, 4 * DAY_MS);
     fill(&mut shard, topic, 1200..1203, 500);
     let mut shard = TestShard::open_at(config, shard.files, shard.now);
-    (0..hold_ms / 2).step_by(1000).for_each(|_| shard.advance(1000));
+    idle(&mut shard, hold_ms / 2);
     jump_clock(&mut shard, -4 * DAY_MS);
-    (0..hold_ms).step_by(1000).for_each(|_| shard.advance(1000));
+    idle(&mut shard, hold_ms);
     assert_all_readable(&mut shard, topic, 1203);
 }
 
 /// The clock was four days behind when the messages were stored, and is then corrected.
 #[test]
 fn messages_stored_while_the_clock_was_behind_get_their_full_retention() {
-    const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
     jump_clock(&mut shard, 4 * DAY_MS);
-    (0..2 * hold_ms).step_by(1000).for_each(|_| shard.advance(1000));
+    idle(&mut shard, 2 * hold_ms);
     assert_eq!(shard.core.metrics().clock_ahead_ms, 0, "it is believed");
     assert_all_readable(&mut shard, topic, 1200);
 }
@@ -134,11 +127,8 @@ fn messages_stored_while_the_clock_was_behind_get_their_full_retention() {
 /// time. Only the log shows that the clock jumped.
 #[test]
 fn messages_stored_while_the_clock_was_behind_survive_a_restart() {
-    const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
-    let idle =
-        |shard: &mut TestShard, ms: u64| (0..ms).step_by(1000).for_each(|_| shard.advance(1000));
     for (before_ms, is_stopped) in [(2000, true), (2000, false), (2 * hold_ms, true)] {
         let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
         fill(&mut shard, topic, 0..1200, 500);
@@ -164,10 +154,10 @@ fn a_few_messages_expire_without_newer_ones() {
     let config = ShardConfig { retention_ms: 5_000, ..config() };
     let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..8, 100);
-    (0..150).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(150, 1000);
     assert_eq!(shard.core.metrics().expired_messages, 8);
     let end = shard.core.metrics().appended;
-    (0..300).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(300, 1000);
     assert_eq!(shard.core.metrics().appended, end, "nothing more is written");
 }
 
@@ -179,8 +169,8 @@ fn messages_with_future_timestamps_expire() {
     jump_clock(&mut shard, 1 << 40);
     fill(&mut shard, topic, 0..1200, 500);
     jump_clock(&mut shard, -(1 << 40));
-    (0..50).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(50, 1000);
     assert_eq!(shard.core.metrics().expired_messages, 0);
-    (0..20).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(20, 1000);
     assert!(shard.core.metrics().expired_messages > 1000);
 }

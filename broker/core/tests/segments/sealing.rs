@@ -51,8 +51,7 @@ fn a_full_segment_of_async_messages_is_synced_immediately_and_only_once() {
     let before = shard.core.metrics();
     for number in 0..50 {
         // Each unit takes three blocks, and a segment is not a multiple of that.
-        let body = build_batch(topic, 0, number, 1, 9000);
-        let sent = shard.produce(topic, 0, &body, 1, Flush::Async);
+        let sent = shard.produce_numbered(topic, 0, number, 1, 9000, Flush::Async);
         assert_eq!(shard.response_after_turn(sent).status, Status::Ok);
     }
     let after = shard.core.metrics();

@@ -1,11 +1,10 @@
 //! An index stays consistent with its segment, even after part of the segment is lost.
 
 use super::{QUEUES, config, copy_files, fill, read_all};
-use crate::harness::{FailingFiles, START, TestShard, build_batch, fetch_from};
+use crate::harness::{FailingFiles, START, TestShard, build_batch, fetch_from, try_open};
+use ringmq_core::Input;
 use ringmq_core::index::{IndexCoverage, read_rows};
-use ringmq_core::{Input, Outbox, Shard};
 use ringmq_schema::produce::ProduceAnswer;
-use ringmq_sim::memory::SimMemory;
 
 /// promise: prefix. The next segment is empty, so no later unit shows that the lost part was
 /// durable.
@@ -40,11 +39,8 @@ fn a_segment_truncated_after_a_clean_stop_is_corrupt_at_each_recovery_attempt() 
     shard.files.write(end - 5 * 4096, &[0; 5 * 4096]);
     for calls in 0..2 {
         let files = copy_files(&shard.files);
-        let limited = &mut FailingFiles { files: files.clone(), changes_until_failure: calls };
-        assert!(
-            Shard::open(config(), Box::new(SimMemory), limited, START, &mut Outbox::default())
-                .is_err()
-        );
+        let limited = &mut FailingFiles::after_changes(files.clone(), calls);
+        assert!(try_open(config(), limited, START).is_err());
         let opened = TestShard::open(config(), files);
         let ranges: Vec<_> = opened.core.corrupt_ranges().iter().map(|r| (r.from, r.to)).collect();
         assert_eq!(ranges, [(end - 5 * 4096, end)], "after {calls} calls");

@@ -2,7 +2,7 @@
 
 use super::{config, delayed_batch, fetch, list_timers, recall, reopen, run_for, send_delayed};
 use crate::harness::TestShard;
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::consume::{OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -205,8 +205,7 @@ fn a_message_that_is_neither_durable_nor_in_memory_is_recalled() {
     let response = shard.response_after_turn(sent);
     let position = response.read::<ProduceAnswer>().position();
     for number in 1..6 {
-        shard.produce_numbered(topic, 0, number, 1, 10_000, Flush::Async);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, number, 1, 10_000, Flush::Async);
     }
     let metrics = shard.core.metrics();
     assert!(metrics.flushed <= position && metrics.written > position);
@@ -290,8 +289,7 @@ fn delivery_resumes_at_any_index_page_boundary() {
     let messages: Vec<_> = (0..count).map(|n| (n, start + n as i64)).collect();
     messages.chunks(100).for_each(|batch| drop(send_delayed(&mut shard, topic, batch, 8)));
     while shard.files.1.borrow().is_empty() {
-        shard.produce_numbered(topic, 0, 1 << 40, 1, 9_000, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, 1 << 40, 1, 9_000, Flush::Sync);
     }
     for max in [PER_PAGE as u32, 2 * PER_PAGE as u32] {
         assert_eq!(list_timers(&mut shard, topic, max).len() as u64, count);
@@ -350,8 +348,7 @@ fn a_message_that_replay_did_not_count_is_listed() {
     let due = shard.now.wall_ms + 1_000_000;
     let position = send_delayed(&mut shard, topic, &[(0, due)], 100)[0];
     while shard.files.1.borrow().is_empty() {
-        shard.produce_numbered(topic, 0, 1 << 40, 1, 2_000, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, 1 << 40, 1, 2_000, Flush::Sync);
     }
     // The index has the message, and its record is corrupt only during the start.
     let intact = shard.files.read_bytes(position, 64);

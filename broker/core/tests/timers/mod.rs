@@ -106,8 +106,7 @@ fn run_for(shard: &mut TestShard, ms: u64) {
     panic!("the shard always has something to do");
 }
 
-fn reopen(shard: TestShard, config: ShardConfig, clean: bool) -> TestShard {
-    let mut shard = shard;
+pub(crate) fn reopen(mut shard: TestShard, config: ShardConfig, clean: bool) -> TestShard {
     let files = shard.files.clone();
     let now = shard.now;
     if clean {
@@ -125,16 +124,8 @@ fn reopen(shard: TestShard, config: ShardConfig, clean: bool) -> TestShard {
 }
 
 fn recall(shard: &mut TestShard, topic: u32, number: u64, due_ms: i64, position: u64) -> Status {
-    let id = u128::from_be_bytes(message_id_for(number));
-    let args = RecallArgs {
-        moved: false,
-        topic,
-        queue: 0,
-        position,
-        due_ms,
-        id_high: (id >> 64) as u64,
-        id_low: id as u64,
-    };
+    let id_low = u128::from_be_bytes(message_id_for(number)) as u64;
+    let args = RecallArgs { topic, position, due_ms, id_low, ..Default::default() };
     shard.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args)).status
 }
 

@@ -1,11 +1,10 @@
 //! Random delays, recalls, clock jumps and restarts.
 
 use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
-use crate::harness::{TestShard, build_batch};
+use crate::harness::TestShard;
+use crate::lag::query_lag;
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagArgs, QueueRef};
 use ringmq_schema::error::Status;
-use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +33,6 @@ impl TimerFuzzer {
         let config = ShardConfig { retention_ms, hole_bytes_min, ..config() };
         let (shard, topic) = TestShard::with_topic(config.clone(), "orders", 1);
         let fetched_ms = shard.now.wall_ms;
-        let pending = BTreeMap::new();
-        let arrived = BTreeSet::new();
         TimerFuzzer {
             shard,
             config,
@@ -43,8 +40,8 @@ impl TimerFuzzer {
             seed,
             next_offset: 0,
             last_fetch_wall_ms: fetched_ms,
-            due_ms_and_position_by_number: pending,
-            delivered_numbers: arrived,
+            due_ms_and_position_by_number: BTreeMap::new(),
+            delivered_numbers: BTreeSet::new(),
             last_delivered_number_by_due_ms: BTreeMap::new(),
             next_number: 0,
         }
@@ -63,9 +60,7 @@ impl TimerFuzzer {
             0..8 => self.send_random_batch(),
             8..12 => {
                 let number = 1 << 40;
-                let run = build_batch(self.topic, 0, number, 1, 1500);
-                self.shard.produce(self.topic, 0, &run, 1, Flush::Sync);
-                self.shard.handle(Input::TurnEnd);
+                self.shard.produce_in_turn(self.topic, 0, number, 1, 1500, Flush::Sync);
             }
             12..15 => {
                 let ms = self.random_below(1_500);
@@ -122,12 +117,7 @@ impl TimerFuzzer {
     /// How many delayed messages the shard counts for the queue.
     fn delayed_count(&mut self) -> u64 {
         let group = self.shard.create_group("g");
-        let response = self.shard.call(Opcode::QueryLag, &[], |fbb| {
-            let queues = Some(fbb.create_vector(&[QueueRef::new(self.topic, 0)]));
-            QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
-        });
-        let table = response.read::<QueryLagAnswer>();
-        table.queues().unwrap().get(0).delayed()
+        query_lag(&mut self.shard, group, self.topic).delayed()
     }
 
     fn pick_pending(&mut self) -> Option<(u64, i64, u64)> {

@@ -2,7 +2,7 @@
 
 use super::{config, fetch, recall, run_for, send_delayed};
 use crate::harness::TestShard;
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
@@ -13,8 +13,7 @@ fn send_to_disk(shard: &mut TestShard, topic: u32, filler: u32, due_ms: i64) -> 
     for number in 0..40 {
         positions.extend(send_delayed(shard, topic, &[(number, due_ms)], 100));
         for _ in 0..10 {
-            shard.produce_numbered(filler, 0, 1 << 40, 1, 2_000, Flush::Sync);
-            shard.handle(Input::TurnEnd);
+            shard.produce_in_turn(filler, 0, 1 << 40, 1, 2_000, Flush::Sync);
         }
     }
     positions

@@ -1,7 +1,7 @@
 //! Delayed messages in segments that expire, and in topics that are deleted.
 
 use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
-use crate::harness::{TestShard, build_batch};
+use crate::harness::TestShard;
 use ringmq_core::{DataFormat, Input, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::mix_bits;
@@ -114,8 +114,7 @@ fn a_copied_message_is_found_among_many_that_are_due_at_its_time() {
     let mut handles = Vec::new();
     for n in 0..3_000 {
         // Filler, so that most of each segment can expire.
-        let run = build_batch(topic, 0, n, 1, 1500);
-        shard.produce(topic, 0, &run, 1, Flush::Sync);
+        shard.produce_numbered(topic, 0, n, 1, 1500, Flush::Sync);
         let due = if n < 100 { due } else { due + 1 + i64::from(n % 2 == 0) };
         if n % 3 == 0 {
             handles.push((n, due, send_delayed(&mut shard, topic, &[(n, due)], 100)[0]));
@@ -151,8 +150,7 @@ fn a_message_recalled_below_the_mark_stays_recalled_whenever_a_snapshot_is_writt
         assert_eq!(recall(&mut shard, topic, later.0, later.1, positions[1]), Status::Ok);
         let before = shard.core.metrics().snapshots;
         let produce_filler = |shard: &mut TestShard| {
-            shard.produce_numbered(topic, 0, 1 << 40, 1, 1500, Flush::Sync);
-            shard.handle(Input::TurnEnd);
+            shard.produce_in_turn(topic, 0, 1 << 40, 1, 1500, Flush::Sync);
         };
         // From here on, each input writes one snapshot slice.
         shard.hold_writes = true;
@@ -165,8 +163,7 @@ fn a_message_recalled_below_the_mark_stays_recalled_whenever_a_snapshot_is_writt
         shard.now.wall_ms = soon.1;
         shard.now.mono_us += 1_000;
         shard.handle(Input::Tick);
-        shard.hold_writes = false;
-        shard.finish_writes();
+        shard.resume_writes();
         run_for(&mut shard, 1_000);
         // Recovery begins with the snapshot that the first unit of the last segment names.
         let segments = shard.files.0.borrow().len();
@@ -239,8 +236,7 @@ fn a_few_delayed_messages_do_not_pin_expired_messages_around_them() {
     let short = shard.create_expiring_topic("short", 1, 1_000);
     let due = shard.now.wall_ms + 2_000_000;
     let produce_plain = |shard: &mut TestShard, topic| {
-        shard.produce_numbered(topic, 0, 1 << 40, 1, 2_000, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(topic, 0, 1 << 40, 1, 2_000, Flush::Sync);
     };
     // This message pins the first segment forever.
     produce_plain(&mut shard, kept);

@@ -3,7 +3,7 @@
 
 use super::{config, fetch, run_for, send_delayed};
 use crate::harness::TestShard;
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
@@ -22,8 +22,7 @@ fn empty_shard() -> TestShard {
 fn fill(shard: &mut TestShard) -> u32 {
     let [topic, filler, gone] = ["orders", "filler", "gone"].map(|it| shard.create_topic(it, 1));
     let send_filler = |shard: &mut TestShard| {
-        shard.produce_numbered(filler, 0, 1 << 40, 1, 2_000, Flush::Sync);
-        shard.handle(Input::TurnEnd);
+        shard.produce_in_turn(filler, 0, 1 << 40, 1, 2_000, Flush::Sync);
     };
     let due_ms = shard.now.wall_ms + DELAY_SECONDS as i64 * 1_000;
     let far_ms = due_ms + 10_000_000;
@@ -89,7 +88,6 @@ fn a_sample_that_ends_before_its_index_is_first_read_loses_nothing() {
             shard.finish_one_read();
         }
     }
-    shard.hold_reads = false;
     shard.finish_reads();
     run_seconds(&mut shard, 1);
     assert_all_delivered(&mut shard, topic);
