@@ -76,6 +76,13 @@
 //! queue jump: after 2, which a snapshot has, and after 4, which was later. The queue of `moved` came from
 //! `other` with the messages `a` to `c`, and a jump before `c`. `billing` has an explicit limit of 16 attempts.
 //!
+//! `log-format-11-timers` is from 0.6.0, too. `later` got the delayed messages 0 to 2, all due at one time soon
+//! after the kill. Retention then deleted the first segment, so the copies of 0 and 1 lie behind 2, in a segment
+//! with an index. A snapshot has the bounds of the due times in `far`, which are in 2100 and 2101. The queue of
+//! `orders` came from `other`, which had copied one delayed message, and was killed while it waited for another.
+//! After the last snapshot, two messages with a message group fell due and were parked, and `passed`, which has
+//! none, was delivered. The lock file has lost its birth time, so that a broker does not take it for a restore.
+//!
 //! Add a sample here whenever a release changes what is stored.
 
 use super::support::{log_command, start_on, unpack_sample};
@@ -497,6 +504,41 @@ fn a_directory_with_jumps_and_an_ordering_layout_opens_intact() {
             assert_eq!((&*queue.broker, queue.id), ("sample", 0));
         }
     });
+}
+
+#[test]
+fn a_directory_with_copied_and_parked_timers_opens_intact() {
+    let [dir, backup] = ["log-format-11-timers"; 2].map(unpack_sample);
+    let [data, backup_data] = [&dir, &backup].map(|it| it.path().join("data"));
+    let check = async |client: &Client| {
+        for topic in ["later", "far", "orders"] {
+            wait_for_topic(client, topic).await;
+        }
+        until("delayed messages come", async || stored_bodies(client, "later").await.len() >= 3)
+            .await;
+        assert_eq!(stored_bodies(client, "later").await, ["0", "1", "2"]);
+        let far = client.admin().pending_messages(Some("far"), 100).await.unwrap();
+        assert_eq!(far.messages.len(), 2);
+        // The parked messages were due before those of `later`.
+        assert_eq!(stored_bodies(client, "orders").await, ["passed"]);
+    };
+    log_command("verify", &[&data]).succeeds();
+    let cluster = start_on(sample_broker(), &data);
+    cluster.run(async |client| {
+        check(&client).await;
+        client.admin().forget_broker("other").await.unwrap();
+        until("parked messages come", async || stored_bodies(&client, "orders").await.len() >= 3)
+            .await;
+        assert_eq!(stored_bodies(&client, "orders").await, ["passed", "parked 0", "parked 1"]);
+    });
+    cluster.cli("topic rm orders --yes").succeeds();
+    let restore = cluster.cli("topic restore orders --yes --from").arg(&backup_data);
+    restore.fails_with(1, "from the middle of a move");
+    cluster.shut_down();
+
+    // Without the index, the first positions come from the records.
+    std::fs::remove_file(backup_data.join("shard-0000/00000000000000065536.index")).unwrap();
+    assert_directory_opens(&backup_data, &check);
 }
 
 #[test]
