@@ -42,7 +42,10 @@ fn texts(numbers: impl IntoIterator<Item = u64>) -> Vec<String> {
 fn send(cluster: &Cluster, topic: &str, numbers: Range<u64>) {
     cluster.run(async |client| {
         wait_for_topic(&client, topic).await;
-        send_bodies(&client, topic, texts(numbers)).await;
+        // Otherwise a message that a starting broker rejects is overtaken.
+        for number in numbers {
+            send_bodies(&client, topic, [number]).await;
+        }
     });
 }
 
