@@ -464,7 +464,7 @@ impl ProcessDriver {
             HistoryTopic::Delay => {
                 let pending = client.admin().pending_messages(None, MAX_LISTED).await?.messages;
                 let handles = pending.into_iter().map(|message| message.handle);
-                // Messages of deleted topics are listed without a topic name until they are due.
+                // Brokers of 0.5.0 also list the messages of deleted topics.
                 let handles = handles.filter(|it| *it.queue().topic == topic.to_string());
                 handles
                     .map(|it| (self.number_by_message_id[&it.message_id()], it.to_string()))

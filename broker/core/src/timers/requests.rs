@@ -333,7 +333,7 @@ impl TimerScheduler {
                 }
                 Some(header) if list.topic != 0 && header.topic.get() != list.topic => {}
                 Some(header) if !cx.may_list_topic(list.caller.as_ref(), header.topic.get()) => {}
-                Some(header) if is_handed_to_other_broker(cx, header) => {}
+                Some(header) if !cx.state.registry.should_deliver_timer(header) => {}
                 Some(header) => match (&mut list.export, &record) {
                     (None, _) => list.found.push(to_pending_timer(key, header)),
                     (Some(export), Some(record))
@@ -426,11 +426,6 @@ impl TimerScheduler {
             cx.reject(job.reply_to, &rejection, out);
         }
     }
-}
-
-fn is_handed_to_other_broker(cx: &ShardContext, timer: &RecordHeader) -> bool {
-    cx.state.registry.topic(timer.topic.get()).is_some()
-        && !cx.state.registry.should_deliver_timer(timer)
 }
 
 fn to_pending_timer(key: TimerKey, header: &RecordHeader) -> PendingTimer {

@@ -84,6 +84,18 @@ fn nothing_is_lost_or_early_once_a_wrong_clock_is_corrected() {
 }
 
 #[test]
+fn the_delayed_messages_of_a_deleted_topic_are_not_listed() {
+    let (mut shard, kept) = TestShard::with_topic(config(), "orders", 1);
+    let deleted = shard.create_topic("gone", 1);
+    let due = shard.now.wall_ms + 60_000;
+    send_delayed(&mut shard, deleted, &[(0, due)], 10);
+    send_delayed(&mut shard, kept, &[(1, due + 1)], 10);
+    shard.delete_topic("gone");
+    let listed = list_timers(&mut shard, 0, 1);
+    assert_eq!(Vec::from_iter(listed.iter().map(PendingTimer::topic)), [kept]);
+}
+
+#[test]
 fn all_delayed_messages_are_listed_however_many_there_are() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let due = shard.now.wall_ms + 60_000;
