@@ -34,9 +34,11 @@ fn assert_seeds_are_clean<S: Default + AddAssign + Send + Debug>(
 
 #[test]
 fn a_limping_broker_delivers_everything() {
-    assert_seeds_are_clean("limping brokers", &[193, 467, 517], |seed, settings, is_traced| {
-        run_limping(seed, settings, None, is_traced)
-    });
+    assert_seeds_are_clean(
+        "limping brokers",
+        &[193, 467, 517, 1374],
+        |seed, settings, is_traced| run_limping(seed, settings, None, is_traced),
+    );
 }
 
 #[test]

@@ -117,9 +117,9 @@ pub struct SingleBrokerSimulation {
     crashing: bool,
     /// Number of the current event.
     event_number: u64,
-    /// Client wake-ups in the quiet phase. They do not count towards the event limit: time bounds
-    /// them, and a slow response causes many.
-    idle_wakes: u64,
+    /// Client wake-ups in the quiet phase, and attempts to deliver a held request. They do not count
+    /// towards the event limit: time bounds them, and a slow response causes many.
+    idle_events: u64,
 }
 
 /// Prints a trace line, only when a seed is replayed.
@@ -186,7 +186,7 @@ impl SingleBrokerSimulation {
             trace,
             crashing: false,
             event_number: 0,
-            idle_wakes: 0,
+            idle_events: 0,
             random,
             plan,
         }
@@ -227,8 +227,8 @@ impl SingleBrokerSimulation {
             self.oracle.summary.events += 1;
             let is_idle =
                 self.phase == WorkloadPhase::AuditOnly && matches!(event, SimEvent::Wake { .. });
-            self.idle_wakes += u64::from(is_idle);
-            if self.event_number - self.idle_wakes > EVENTS_MAX {
+            self.idle_events += u64::from(is_idle);
+            if self.event_number - self.idle_events > EVENTS_MAX {
                 return violation("the world does not come to rest");
             }
             self.handle_event(incarnation, event)?;
@@ -416,6 +416,7 @@ impl SingleBrokerSimulation {
             let now_us = self.clock.mono_us();
             let link = self.connections.get_mut(&connection).expect("it was just there");
             link.held_since_us.get_or_insert(now_us);
+            self.idle_events += 1;
             let limp = &self.shards[usize::from(link.shard)].host.limp;
             let at_us = now_us + self.random.between(20, limp.retry_within_us(now_us, 400));
             self.schedule_at(at_us, SimEvent::Request { connection });
