@@ -158,6 +158,10 @@ impl Executor {
             self.runtime.blocking(move || name.to_socket_addrs().map(|mut all| all.next()));
         let resolved = resolved.await.map_err(describe)?;
         let target = resolved.ok_or_else(|| format!("{address} has no address"))?;
+        // A shard that has stopped meanwhile would not close the connection.
+        if self.state.is_stopping() {
+            return Ok(());
+        }
         let socket = Rc::new(connect_nonblocking(target).map_err(describe)?);
         let connector = self.state.dial.connector();
         let tls = connector.map(|connector| connector.new_session(address)).transpose();

@@ -270,12 +270,17 @@ async fn shut_down(executor: Rc<Executor>) {
     executor.flush_connections();
     wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || !executor.connections.have_output()).await;
     executor.connections.close_all();
-    wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || executor.tasks.running() == 0).await;
+    // A task that is left behind keeps the data directory locked, so a restart would fail.
+    let state = &executor.state;
+    let restarts = state.next_role().is_some() || state.control.pending_role().is_some();
+    let timeout = if restarts { state.config.disk_timeout } else { Duration::ZERO };
+    let timeout = timeout.max(SHUTDOWN_STEP_TIMEOUT);
+    wait_until(&executor, timeout, || executor.tasks.running() == 0).await;
     for slot in &executor.slots {
         slot.disk.stop_zero_fill();
     }
     executor.end_event_loops();
-    wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || executor.loops.running() == 0).await;
+    wait_until(&executor, timeout, || executor.loops.running() == 0).await;
     if executor.tasks.running() == 0 && executor.loops.running() == 0 {
         executor.loops.join_all().await;
         for slot in &executor.slots {
@@ -299,5 +304,22 @@ async fn wait_until(executor: &Executor, timeout: Duration, is_done: impl Fn() -
     let started = Instant::now();
     while !is_done() && started.elapsed() < timeout {
         executor.runtime.sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::BrokerRole;
+
+    #[test]
+    fn a_restart_in_another_role_waits_for_a_slow_task() {
+        fixture::on_executor(async |executor, _jobs| {
+            let runtime = executor.runtime.clone();
+            executor.tasks.spawn(async move { runtime.sleep(3 * SHUTDOWN_STEP_TIMEOUT).await });
+            executor.state.request_restart_in_role(BrokerRole::Slave);
+            shut_down(Rc::clone(&executor)).await;
+            assert_eq!(executor.tasks.running(), 0);
+        });
     }
 }
