@@ -6,6 +6,8 @@
 //! - a replica is used only if it has the same unit after the range, or a hole there: then both
 //!   logs are the same. One whose log ends within the range gives what it has, if the master's
 //!   epochs confirm it;
+//! - a master accepts no unit that its epochs contradict. A slave may not have truncated its log
+//!   yet, and neither zeros after the range nor a range without a next unit would show that;
 //! - of a unit that the replica has corrupt too, the intact records are taken (`merge`).
 
 use crate::interface::{BLOCK_BYTES, DiskError};
@@ -312,9 +314,9 @@ impl CorruptRangeRepair {
         let after = self.corruption.next_intact_unit.as_ref().map(EpochKey::of);
         let is_after = own.number > epoch.number || own == epoch;
         let is_before = after.is_none_or(|after| own.number < after.number || own == after);
-        let written_by = || self.epochs.as_ref()?.at(LogPosition(header.position.get()));
-        let is_ours =
-            !self.is_next_unit_unverified || written_by().is_some_and(|it| it.key() == own);
+        let position = LogPosition(header.position.get());
+        let written_by = self.epochs.as_ref().and_then(|epochs| epochs.at(position));
+        let is_ours = written_by.map_or(!self.is_next_unit_unverified, |it| it.key() == own);
         is_ours && is_after && is_before && !(is_last && after.is_some())
     }
 

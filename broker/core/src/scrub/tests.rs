@@ -159,6 +159,33 @@ fn a_replica_that_ends_within_the_range_gives_only_units_of_the_masters_epochs()
 }
 
 #[test]
+fn a_master_takes_no_unit_from_where_a_replica_has_diverged() {
+    let mut known = EpochHistory::default();
+    for (number, id, block) in [(3, 30, 0), (5, 50, 3)] {
+        known.begin(epochs::Epoch { number, id, start: LogPosition(block * BLOCK) });
+    }
+    // The replica has continued the old epoch, or was master in one of its own.
+    for diverged in [epoch_key(3, 30), epoch_key(4, 40)] {
+        for has_next_unit in [false, true] {
+            let mut range = corruption(true);
+            range.next_intact_unit = range.next_intact_unit.filter(|_| has_next_unit);
+            let mut repair = CorruptRangeRepair::new(LOG, range, vec!["diverged".to_owned()]);
+            repair.epochs = Some(known.clone());
+            repair.begin();
+            if has_next_unit {
+                // The free space after the replica's log looks like a hole.
+                repair.handle_response(Ok([0_u8; BLOCK_BYTES].as_slice()));
+            }
+            let sent = [unit(2, 1, epoch_key(3, 30), false), unit(3, 3, diverged, false)].concat();
+            let next = repair.handle_response(Ok(&sent));
+            assert_eq!(next, RepairAction::Write { bytes: BLOCK_BYTES });
+            let next = repair.advance(3 * BLOCK, epoch_key(3, 30));
+            assert!(matches!(next, RepairAction::Finished(Err(_))), "{next:?}");
+        }
+    }
+}
+
+#[test]
 fn a_range_missing_on_the_master_is_a_hole_and_a_unit_after_it_is_not() {
     let sent = [vec![0; 2 * BLOCK_BYTES], unit(4, 2, epoch_key(4, 40), false)].concat();
     let (mut repair, next) = repair_with_response(false, &sent);
