@@ -6,12 +6,14 @@ use crate::replicas::{
     SLAVE_LINK, TestSlave, client_response, client_response_after_turn, master_with, open_master,
     send_status, slave_config_for,
 };
+use ringmq_core::config::{InSyncMember, InSyncSet};
 use ringmq_core::{CorruptionEvent, Input, Now, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::ForgetPeerAnswer;
 use ringmq_schema::controller::{ForgetReplica, ForgetReplicaArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, SendStatus};
+use std::sync::Arc;
 
 fn default_master() -> TestShard {
     let replication = ReplicationConfig { epoch_id: 5001, ..ReplicationConfig::default() };
@@ -88,6 +90,31 @@ fn a_master_needs_two_copies_once_a_slave_has_been_in_sync() {
         assert!(reason.contains(remedy), "{reason}");
     }
     assert_rejects(&mut restart(0, master.files, master.now), topic);
+}
+
+/// The controller may have added the slave, although its response never came.
+#[test]
+fn a_master_needs_two_copies_once_it_may_have_asked_the_controller_to_add_a_slave() {
+    let set_members = |master: &mut TestShard, version: u64, members: Vec<InSyncMember>| {
+        master.handle(Input::InSync(Arc::new(InSyncSet { version, members })));
+    };
+    let mut master = default_master();
+    let topic = master.create_topic("t", 1);
+    set_members(&mut master, 1, Vec::new());
+    let mut slave = TestSlave::open_with(slave_config_for(1), MemoryFiles::default(), master.now);
+    slave.follow(&mut master, 300);
+    let joining = InSyncMember { replica_number: 1, disk_id: 901, is_controller_approved: false };
+    set_members(&mut master, 2, vec![joining]);
+    slave.pass_time(&mut master, 300);
+    let sent = send(&mut master, topic);
+    assert_eq!(send_status(&mut master, sent), None);
+    slave.receive_from(&mut master);
+    assert_eq!(send_status(&mut master, sent), Some(SendStatus::SendOk));
+    assert_eq!(forget(&mut master, 1), Err(Status::BadRequest));
+
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    set_members(&mut master, 3, Vec::new());
+    assert_rejects(&mut master, topic);
 }
 
 #[test]

@@ -43,7 +43,11 @@ fn a_limping_broker_delivers_everything() {
 
 #[test]
 fn a_limping_replica_set_delivers_everything() {
-    assert_seeds_are_clean("limping replicas", &[665, 1127], replicas::run_limping);
+    assert_seeds_are_clean(
+        "limping replicas",
+        &[665, 1127, 6523, 6853, 7693],
+        replicas::run_limping,
+    );
 }
 
 #[test]

@@ -107,6 +107,16 @@ impl InSyncTracker {
         self.slaves.iter().filter(|member| member.entry.is_controller_approved).count() as u32
     }
 
+    /// The numbers of all members, approved or not.
+    pub(super) fn replica_numbers(&self) -> impl Iterator<Item = u32> {
+        self.slaves.iter().map(|member| member.entry.replica_number)
+    }
+
+    /// Whether a replica is a member that the controller is not known to have approved.
+    pub(super) fn is_joining(&self, replica: u32) -> bool {
+        self.replica_numbers().any(|it| it == replica) && !self.is_approved(replica)
+    }
+
     pub(super) fn is_approved(&self, replica: u32) -> bool {
         self.slaves
             .iter()

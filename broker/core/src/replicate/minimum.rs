@@ -4,6 +4,8 @@
 //! - promise: two-copies. A master without a `role` needs `min_in_sync` replicas as long as its
 //!   replica page expects another one, and otherwise only itself;
 //! - a slave is expected once it has been in sync, so its initial sync holds up nothing;
+//! - with a controller, it is expected durably before the controller is asked to add it: the
+//!   response may never come;
 //! - slaves are told of the expected replicas, so a promoted one expects the same;
 //! - only an operator ends that: a replica that is offline stays expected.
 
@@ -51,7 +53,7 @@ impl MasterReplication {
     /// Whether this master needs `min_in_sync` replicas.
     #[inline]
     pub(crate) fn has_minimum(&self, settings: &ReplicationConfig) -> bool {
-        has_minimum(self.replica_page.get(), settings)
+        has_minimum(self.replica_page.get(), settings) && self.joining_first_slave.is_none()
     }
 
     /// The in-sync replicas that `SendOk` needs at present, the master included.
@@ -120,6 +122,10 @@ impl MasterReplication {
         }
     }
 
+    fn is_joining(&self, replica: u32) -> bool {
+        self.controller_in_sync_set.as_ref().is_some_and(|members| members.is_joining(replica))
+    }
+
     /// The replicas that a slave must expect if it is promoted, and that slave. A controller tells
     /// the slaves itself.
     pub(super) fn replicas_for_slaves(&self, cx: &ShardContext) -> Option<Vec<u32>> {
@@ -134,12 +140,29 @@ impl MasterReplication {
         self.slaves.values_mut().for_each(|slave| slave.replicas_to_send.clone_from(&replicas));
     }
 
-    /// Adds the connected in-sync slaves to the expected replicas.
+    /// Adds the in-sync slaves to the expected replicas. With a controller these are all members,
+    /// also those that are offline or joining.
     pub(super) fn expect_in_sync_slaves(&mut self, cx: &ShardContext, out: &mut Outbox) {
+        self.joining_first_slave = self.joining_first_slave.filter(|it| self.is_joining(*it));
+        while let Some(new) = self.next_slave_to_expect() {
+            self.expect_slave(cx, new, out);
+        }
+    }
+
+    fn next_slave_to_expect(&self) -> Option<u32> {
         let expected = &self.replica_page.get().expected_replicas;
-        let is_new = |number: &u32| !expected.contains(number) && self.is_in_sync(*number);
-        let new = self.slaves.keys().copied().find(is_new);
-        let Some(new) = new.filter(|_| expected.len() < ROSTER_MAX) else { return };
+        let is_new = |number: &u32| *number != UNKNOWN_REPLICA && !expected.contains(number);
+        let new = match &self.controller_in_sync_set {
+            Some(members) => members.replica_numbers().find(is_new),
+            None => self.slaves.keys().copied().find(|it| is_new(it) && self.is_in_sync(*it)),
+        };
+        new.filter(|_| expected.len() < ROSTER_MAX)
+    }
+
+    fn expect_slave(&mut self, cx: &ShardContext, new: u32, out: &mut Outbox) {
+        if !has_minimum(self.replica_page.get(), &cx.config.replication) && self.is_joining(new) {
+            self.joining_first_slave = Some(new);
+        }
         let expected = &mut self.replica_page.get_mut().expected_replicas;
         expected.retain(|number| *number != UNKNOWN_REPLICA);
         expected.push(new);
@@ -165,7 +188,7 @@ impl MasterReplication {
             let text = format!("{number} is not a valid replica number");
             return Err(request_error(Status::BadRequest, text));
         };
-        if self.is_in_sync(number) {
+        if self.is_in_sync(number) || self.is_joining(number) {
             let text = format!("replica {number} of {set} is in sync: stop it first");
             return Err(request_error(Status::BadRequest, text));
         }

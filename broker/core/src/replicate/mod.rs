@@ -87,6 +87,9 @@ pub(crate) struct MasterReplication {
     learners: BTreeMap<u64, ConnectedSlave>,
     /// The in-sync set that the controller sent last, if there is a controller.
     controller_in_sync_set: Option<InSyncTracker>,
+    /// The only expected replica, while it joins that set. It does not count yet, but the master
+    /// waits for it, so sends go on.
+    joining_first_slave: Option<u32>,
     disks: DiskComparison,
     clock: WitnessedClock,
     /// The state of the slaves, for the controller.
@@ -142,6 +145,7 @@ impl MasterReplication {
             slaves: BTreeMap::new(),
             learners: BTreeMap::new(),
             controller_in_sync_set: None,
+            joining_first_slave: None,
             disks: DiskComparison::default(),
             clock: WitnessedClock::default(),
             views: Vec::new(),
@@ -211,6 +215,7 @@ impl MasterReplication {
             self.replica_page.get_mut().has_controller = true;
             self.store_replica_page(cx, out);
         }
+        self.expect_in_sync_slaves(cx, out);
         self.update_sync_states(cx);
         if self.in_sync_count() < before && self.is_under_replicated(&cx.config.replication) {
             self.grace_until_us = cx.now.mono_us + GRACE_US;
@@ -257,7 +262,7 @@ impl MasterReplication {
     /// The master's state for the controller.
     pub(crate) fn controller_view(&self, cx: &ShardContext) -> ShardReplicationView {
         // No slave joins the in-sync set before a restart of this broker would wait for its
-        // election.
+        // election, and expect that slave.
         let knows_controller = self.replica_page.is_durable();
         let settings = &cx.config.replication;
         ShardReplicationView {
@@ -293,7 +298,9 @@ impl MasterReplication {
 
     /// A number that changes whenever the controller must be notified immediately.
     pub(crate) fn view_version(&self, cx: &ShardContext) -> u64 {
-        self.views_version << 1 | u64::from(self.is_epoch_durable(cx))
+        (self.views_version << 2)
+            | (u64::from(self.replica_page.is_durable()) << 1)
+            | u64::from(self.is_epoch_durable(cx))
     }
 
     fn is_epoch_durable(&self, cx: &ShardContext) -> bool {
@@ -301,7 +308,8 @@ impl MasterReplication {
     }
 
     fn store_replica_page(&mut self, cx: &ShardContext, out: &mut Outbox) {
-        self.replica_page.get_mut().sync_replication = self.has_minimum(&cx.config.replication);
+        let page = self.replica_page.get_mut();
+        page.sync_replication = minimum::has_minimum(page, &cx.config.replication);
         self.replica_page.store(out);
     }
 
