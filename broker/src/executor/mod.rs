@@ -280,8 +280,10 @@ async fn shut_down(executor: Rc<Executor>) {
         slot.disk.stop_zero_fill();
     }
     executor.end_event_loops();
-    wait_until(&executor, timeout, || executor.loops.running() == 0).await;
-    if executor.tasks.running() == 0 && executor.loops.running() == 0 {
+    // The last turn of a loop can start another task.
+    let has_ended = || executor.tasks.running() == 0 && executor.loops.running() == 0;
+    wait_until(&executor, timeout, has_ended).await;
+    if has_ended() {
         executor.loops.join_all().await;
         for slot in &executor.slots {
             if slot.has_stopped.get() && slot.shard.borrow().failure().is_none() {
@@ -313,10 +315,14 @@ mod tests {
     use crate::config::BrokerRole;
 
     #[test]
-    fn a_restart_in_another_role_waits_for_a_slow_task() {
+    fn a_restart_in_another_role_waits_for_a_slow_task_of_the_last_turn() {
         fixture::on_executor(async |executor, _jobs| {
-            let runtime = executor.runtime.clone();
-            executor.tasks.spawn(async move { runtime.sleep(3 * SHUTDOWN_STEP_TIMEOUT).await });
+            let own = Rc::clone(&executor);
+            executor.loops.spawn(async move {
+                fixture::wait_until(&own.runtime, || own.has_finished()).await;
+                let runtime = own.runtime.clone();
+                own.tasks.spawn(async move { runtime.sleep(2 * SHUTDOWN_STEP_TIMEOUT).await });
+            });
             executor.state.request_restart_in_role(BrokerRole::Slave);
             shut_down(Rc::clone(&executor)).await;
             assert_eq!(executor.tasks.running(), 0);
