@@ -45,20 +45,20 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 ];
 /// Seeds in which a master ends while a slave has more than its disk, which is rare. The last has
 /// the controller.
-const OVERTAKEN_MASTER_SEEDS: [u64; 3] = [178, 180, 201];
+const OVERTAKEN_MASTER_SEEDS: [u64; 3] = [178, 180, 141];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 3000;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
 const SEED_HINTS: [(ReplicationBug, u64); 9] = [
     (ReplicationBug::CutIsReused, 301),
-    (ReplicationBug::EmptyIsElected, 59),
-    (ReplicationBug::EmptyIsPromoted, 10),
+    (ReplicationBug::EmptyIsElected, 80),
+    (ReplicationBug::EmptyIsPromoted, 81),
     (ReplicationBug::EpochIdsIgnored, 13),
     (ReplicationBug::LeadsUnrepaired, 28),
-    (ReplicationBug::PromiseIsForgotten, 52),
-    (ReplicationBug::RestartIsUnnoticed, 875),
+    (ReplicationBug::PromiseIsForgotten, 4),
+    (ReplicationBug::RestartIsUnnoticed, 294),
     (ReplicationBug::RingOutlivesCut, 35),
-    (ReplicationBug::StopsWithoutHandover, 63),
+    (ReplicationBug::StopsWithoutHandover, 20),
 ];
 
 #[test]
