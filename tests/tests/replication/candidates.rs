@@ -4,8 +4,8 @@
 
 use ringmq::{ErrorKind, Message, MessageType, TopicSpec};
 use ringmq_test_kit::{
-    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, assert_contains, kill_together, run_checked,
-    until_ok,
+    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, assert_contains, eventually, kill_together,
+    run_checked, until_ok,
 };
 use ringmq_tests::elected::{
     back_up, kill_master, replica, resume_with_name_servers, wait_for_next_master,
@@ -347,6 +347,11 @@ fn a_master_that_loses_one_of_its_disks_is_replaced() {
     replica(&set, 0).set_flag("--extra-data-dirs", extra.display());
     let set = start_with_messages(set);
     std::fs::rename(&extra, set.directory().join("unmounted")).unwrap();
+    // Nothing may restart it meanwhile, because it refuses to start without that disk.
+    eventually("another replica is elected", || {
+        set.elected_master(FIRST_SET).is_ok_and(|master| master != 0)
+    });
+    replica(&set, 0).kill();
     assert_master_is_replaced(&set);
 }
 
