@@ -38,6 +38,7 @@ const BACKLOG_MESSAGES: u64 = 100;
 /// The topic and the producer group of the open transactions.
 const ABANDONED: &str = "abandoned";
 const TRANSACTIONS_IN_FLIGHT: u64 = 200;
+const BEGIN_BACKOFF: Duration = Duration::from_millis(200);
 /// The delay of the backlog's delayed messages.
 const BACKLOG_DELAY: Duration = Duration::from_secs(4);
 const FILLER_TOPIC: &str = "filler";
@@ -120,8 +121,12 @@ fn abandon_transactions(cluster: &Cluster, count: u64) {
             let producer = producer.clone();
             senders.spawn(async move {
                 for _ in 0..count / TRANSACTIONS_IN_FLIGHT {
-                    let begun = producer.begin(Message::new(ABANDONED, "open")).await;
-                    drop(begun.expect("a transaction begins"));
+                    // A busy machine can cause a failover.
+                    let started = Instant::now();
+                    while let Err(error) = producer.begin(Message::new(ABANDONED, "open")).await {
+                        assert!(started.elapsed() < WAIT_TIMEOUT, "no transaction begins: {error}");
+                        tokio::time::sleep(BEGIN_BACKOFF).await;
+                    }
                 }
             });
         }
